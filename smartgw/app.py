@@ -90,30 +90,30 @@ class SmartGateway:
         """
         classes = feature_classes()
         addresses = [address for cls in classes for address in cls.addresses(self._settings)]
-        listeners, taking = await open_listeners(self._settings, self._activated, addresses)
+        listeners, takeover = await open_listeners(self._settings, self._activated, addresses)
         try:
             core = self._core = Core(self._settings, listeners, classes, as_json=self._as_json)
-            if taking is not None:
+            if takeover is not None:
                 with predecessor.running():
-                    await self._start_parts(reporting=False)
-                    await core.handover.take_over(taking)
+                    await self._start_components(reporting=False)
+                    await core.handover.take_over(takeover)
             else:
-                await self._start_parts(reporting=True)
+                await self._start_components(reporting=True)
                 await core.api_listeners.open_internal(listeners.internal.socket)
                 if self._activated:
                     # Waiting in the service manager's queue is better for clients than a 503.
                     await core.readiness.wait_for(())
-                await core.data_plane.order(DrainStep.RESUME)
+                await core.data_plane.run_drain_step(DrainStep.RESUME)
         finally:
-            if taking is not None:
-                taking.close()
+            if takeover is not None:
+                takeover.close()
             if self._core is None:  # `stop` closes the sockets only through the core
                 listeners.close()
-        core.handover.offer(needed=taking is None)
-        if taking is not None:
+        core.handover.offer(needed=takeover is None)
+        if takeover is not None:
             _log.info("took over from the previous gateway process")
 
-    async def _start_parts(self, *, reporting: bool) -> None:
+    async def _start_components(self, *, reporting: bool) -> None:
         core = self.core
         await core.load(reporting=reporting)
         for feature in core.features:
@@ -126,31 +126,31 @@ class SmartGateway:
         for feature in core.features:
             feature.started()
 
-    async def reload(self, wanted: Settings) -> None:
+    async def reload(self, new_settings: Settings) -> None:
         """Apply changed settings, and log the settings that require a restart.
 
         Raises:
             EnrollmentError: The enrollment file is invalid. No settings were changed.
         """
         core = self.core
-        settings, kept = merge(core.settings, wanted)
+        settings, needs_restart = merge(core.settings, new_settings)
         for feature in core.features:
             feature.prepare_reload(settings)
         await core.configure(settings)
         for feature in core.features:
             await feature.reload()
         await core.reload_planes()
-        core.reloads.accept(kept, time.time())
+        core.reloads.accept(needs_restart, time.time())
         _log.info("configuration reloaded")
-        if kept:
-            _log.warning("these settings take effect only after a restart: %s", ", ".join(kept))
+        if needs_restart:
+            _log.warning("these settings take effect only after a restart: %s", ", ".join(needs_restart))
 
     async def stop(self) -> None:
         """Shut down, even after a failed start. Drain first to avoid dropping requests."""
         core = self._core
         if core is None:
             return
-        await core.leaving.stop()
+        await core.drain.stop()
         await core.api_listeners.drained()
         await self._stop_features(first=True)
         await core.stop_serving()

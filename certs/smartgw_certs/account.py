@@ -24,26 +24,26 @@ from josepy.errors import Error as JoseError
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
-from smartgw_certs.admission import Way
-from smartgw_certs.local import pem_of
+from smartgw_certs.admission import ChallengeType
+from smartgw_certs.local import key_to_pem
 from smartgw_certs.schedule import (
     DAY,
     HOUR,
     MINUTE,
-    MOST_AGAIN,
-    Consequence,
+    MAX_NONCE_RETRIES,
+    RetryDecision,
     Period,
     Step,
-    Then,
-    consequence,
+    NextAction,
+    decide_retry,
 )
 
-LONGEST: Final = timedelta(minutes=10)
+ORDER_TIMEOUT: Final = timedelta(minutes=10)
 """How long an order may take before it is abandoned."""
-_NETWORK_SECONDS: Final = 30
-_ASK_AGAIN: Final = 6 * HOUR
-_SHOWN: Final = 300
-_FAULTS = (errors.Error, JoseError, OSError, ValueError, KeyError)
+_NETWORK_TIMEOUT: Final = 30
+_RENEWAL_POLL_SECONDS: Final = 6 * HOUR
+_MAX_DETAIL_CHARS: Final = 300
+_ACME_ERRORS = (errors.Error, JoseError, OSError, ValueError, KeyError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +56,13 @@ class ChallengeProof:
     """
 
     domain: str
-    way: Way
+    challenge_type: ChallengeType
     token: str
     answer: str
 
 
 @dataclass(frozen=True, slots=True)
-class AuthorityFacts:
+class AccountInfo:
     """Information about the CA and our account with it.
 
     Attributes:
@@ -70,7 +70,7 @@ class AuthorityFacts:
         account: The account URL.
     """
 
-    signs_as: tuple[str, ...]
+    caa_identities: tuple[str, ...]
     account: str
 
 
@@ -83,7 +83,7 @@ class ExternalAccount:
 
 
 @dataclass(frozen=True, slots=True)
-class OrderWanted:
+class OrderRequest:
     """The parameters of a certificate order.
 
     Attributes:
@@ -93,7 +93,7 @@ class OrderWanted:
     """
 
     names: Sequence[str]
-    ways: Sequence[Way]
+    challenge_types: Sequence[ChallengeType]
     profile: str = ""
     replaces: str = ""
 
@@ -101,18 +101,18 @@ class OrderWanted:
 class OrderFailed(Exception):
     """An ACME request failed. The message includes the reason that the CA gave."""
 
-    def __init__(self, detail: str, consequence: Consequence) -> None:
+    def __init__(self, detail: str, consequence: RetryDecision) -> None:
         super().__init__(detail)
         self.consequence = consequence
 
 
 @dataclass(slots=True)
-class _Answer:
+class _ResponseInfo:
     """The status, Retry-After value and error type of the CA's last response."""
 
     status: int = 0
     retry_after: int = 0
-    kind: str = ""
+    error_type: str = ""
 
 
 class Account:
@@ -134,19 +134,19 @@ class Account:
         contact: str | None = None,
     ) -> None:
         self.contact = contact
-        self.facts: AuthorityFacts | None = None
+        self.info: AccountInfo | None = None
         self._connect = partial(_Connection, directory, key, ca_file, external, contact)
         self._idle = [self._connect()]
-        self._registering = threading.Lock()
+        self._register_lock = threading.Lock()
 
-    def ask(self) -> AuthorityFacts:
+    def ensure_registered(self) -> AccountInfo:
         """Register the account on first use and return its details. Raises OrderFailed."""
         # Concurrent first requests could create two accounts for one key.
-        with self._registering:
-            if self.facts is None:
+        with self._register_lock:
+            if self.info is None:
                 with self._connection() as connection:
-                    self.facts = connection.register()
-            return self.facts
+                    self.info = connection.register()
+            return self.info
 
     def update_contact(self) -> bool:
         """Replace the contact address of an existing account if it differs (RFC 8555 7.3.2).
@@ -161,12 +161,12 @@ class Account:
         """
         if self.contact is None:
             return False
-        self.ask()
+        self.ensure_registered()
         with self._connection() as connection:
             return connection.update_contact()
 
     def order(
-        self, wanted: OrderWanted, prove: Callable[[Sequence[ChallengeProof]], None]
+        self, order_request: OrderRequest, prove: Callable[[Sequence[ChallengeProof]], None]
     ) -> tuple[bytes, bytes]:
         """Order a certificate and return it with its new private key, both in PEM format.
 
@@ -176,14 +176,14 @@ class Account:
         Raises:
             OrderFailed: The CA is unavailable or rejected the order.
         """
-        self.ask()
+        self.ensure_registered()
         with self._connection() as connection:
             try:
-                return connection.order(wanted, prove)
-            except OrderFailed as failed:
-                if failed.consequence.then is not Then.WITHOUT_REPLACES:
+                return connection.order(order_request, prove)
+            except OrderFailed as error:
+                if error.consequence.action is not NextAction.WITHOUT_REPLACES:
                     raise
-            return connection.order(replace(wanted, replaces=""), prove)
+            return connection.order(replace(order_request, replaces=""), prove)
 
     def renewal_window(self, id: str) -> tuple[Period | None, int]:
         """Fetch the CA's suggested renewal window for a certificate (RFC 9773).
@@ -194,7 +194,7 @@ class Account:
         Raises:
             OrderFailed: The request failed.
         """
-        self.ask()
+        self.ensure_registered()
         with self._connection() as connection:
             return connection.renewal_window(id)
 
@@ -209,7 +209,7 @@ class Account:
             yield connection
         finally:
             # The connection may have registered again after an error.
-            self.facts = connection.facts or self.facts
+            self.info = connection.info or self.info
             self._idle.append(connection)
 
 
@@ -226,41 +226,41 @@ class _Connection:
     ) -> None:
         self._contact = None if contact is None else f"mailto:{quote(contact, safe='@+')}"
         self._external = external
-        self.facts: AuthorityFacts | None = None
+        self.info: AccountInfo | None = None
         self._directory = directory
         private = serialization.load_pem_private_key(key, None)
         assert isinstance(private, ec.EllipticCurvePrivateKey)
         self._key = JWKEC(key=private)
-        self._last = _Answer()
+        self._last = _ResponseInfo()
         self._network = _Network(
             self._key,
             alg=ES256,
             verify_ssl=True if ca_file is None else str(ca_file),  # type: ignore[arg-type]
             user_agent="smart-gateway",
-            timeout=_NETWORK_SECONDS,
+            timeout=_NETWORK_TIMEOUT,
         )
-        self._network.session.hooks["response"].append(self._heard)
+        self._network.session.hooks["response"].append(self._record_response)
         self._client: client.ClientV2 | None = None
 
-    def register(self) -> AuthorityFacts:
+    def register(self) -> AccountInfo:
         try:
             self._open()
-        except _FAULTS as error:
+        except _ACME_ERRORS as error:
             raise self._failure(Step.ACCOUNT, error) from None
-        assert self.facts is not None
-        return self.facts
+        assert self.info is not None
+        return self.info
 
     def update_contact(self) -> bool:
         try:
-            authority = self._open()
-            assert self.facts is not None
-            known = messages.RegistrationResource(
-                body=messages.Registration(), uri=self.facts.account
+            acme_client = self._open()
+            assert self.info is not None
+            registration = messages.RegistrationResource(
+                body=messages.Registration(), uri=self.info.account
             )
-            if authority.query_registration(known).body.contact == (self._contact,):
+            if acme_client.query_registration(registration).body.contact == (self._contact,):
                 return False
-            authority.update_registration(known, messages.Registration(contact=(self._contact,)))
-        except _FAULTS as error:
+            acme_client.update_registration(registration, messages.Registration(contact=(self._contact,)))
+        except _ACME_ERRORS as error:
             # `acme` forgets the account during a lookup, so this connection must register again.
             self._client = None
             raise self._failure(Step.ACCOUNT, error) from None
@@ -268,51 +268,51 @@ class _Connection:
 
     def renewal_window(self, id: str) -> tuple[Period | None, int]:
         try:
-            authority = self._open()
-            if "renewalInfo" not in authority.directory.to_partial_json():
+            acme_client = self._open()
+            if "renewalInfo" not in acme_client.directory.to_partial_json():
                 return None, DAY
-            url = f"{authority.directory['renewalInfo']}/{id}"
+            url = f"{acme_client.directory['renewalInfo']}/{id}"
             answer = self._network.get(url, content_type="application/json")
             window = messages.RenewalInfo.from_json(answer.json()).suggested_window
-        except _FAULTS as error:
+        except _ACME_ERRORS as error:
             raise self._failure(Step.ACCOUNT, error) from None
-        again = self._last.retry_after or _ASK_AGAIN
+        poll_seconds = self._last.retry_after or _RENEWAL_POLL_SECONDS
         span = Period(int(window.start.timestamp()), int(window.end.timestamp()))
-        return span, min(DAY, max(MINUTE, again))
+        return span, min(DAY, max(MINUTE, poll_seconds))
 
     def order(
-        self, wanted: OrderWanted, prove: Callable[[Sequence[ChallengeProof]], None]
+        self, order_request: OrderRequest, prove: Callable[[Sequence[ChallengeProof]], None]
     ) -> tuple[bytes, bytes]:
-        deadline = datetime.now() + LONGEST
-        key, request = _request(wanted.names)
+        deadline = datetime.now() + ORDER_TIMEOUT
+        key, request = _generate_csr(order_request.names)
         step, replaces = Step.ACCOUNT, False
         try:
-            authority = self._open()
-            replaces = bool(wanted.replaces) and (
-                "renewalInfo" in authority.directory.to_partial_json()
+            acme_client = self._open()
+            replaces = bool(order_request.replaces) and (
+                "renewalInfo" in acme_client.directory.to_partial_json()
             )
-            offered = authority.directory.meta.profiles or {}
+            offered = acme_client.directory.meta.profiles or {}
             step = Step.ORDER
-            self._network.replaces = wanted.replaces if replaces else ""
-            profile = wanted.profile if wanted.profile in offered else None
-            order = authority.new_order(request, profile=profile)
+            self._network.replaces = order_request.replaces if replaces else ""
+            profile = order_request.profile if order_request.profile in offered else None
+            order = acme_client.new_order(request, profile=profile)
             step = Step.CHALLENGE
-            asked = self._challenges(order, wanted.ways)
-        except _FAULTS as error:
+            pending = self._challenges(order, order_request.challenge_types)
+        except _ACME_ERRORS as error:
             raise self._failure(step, error, replaces=replaces) from None
-        prove([proof for _, proof in asked if proof.way is not Way.DNS_PERSIST])
+        prove([proof for _, proof in pending if proof.challenge_type is not ChallengeType.DNS_PERSIST])
         try:
-            for challenge, proof in asked:
-                if proof.way is Way.DNS_PERSIST:
+            for challenge, proof in pending:
+                if proof.challenge_type is ChallengeType.DNS_PERSIST:
                     # Send an empty object, because the DNS record alone validates the domain.
                     response = challenges.DNS01Response(key_authorization="")
                 else:
                     response = challenge.response(self._key)
-                authority.answer_challenge(challenge, response)
-            order = authority.poll_authorizations(order, deadline)
+                acme_client.answer_challenge(challenge, response)
+            order = acme_client.poll_authorizations(order, deadline)
             step = Step.FINALIZE
-            order = authority.finalize_order(order, deadline)
-        except _FAULTS as error:
+            order = acme_client.finalize_order(order, deadline)
+        except _ACME_ERRORS as error:
             raise self._failure(step, error) from None
         return order.fullchain_pem.encode(), key
 
@@ -322,7 +322,7 @@ class _Connection:
             # A newAccount request carries the public key, not the account URL (RFC 8555 7.3).
             self._network.account = None
             directory = client.ClientV2.get_directory(self._directory, self._network)
-            authority = client.ClientV2(directory, self._network)
+            acme_client = client.ClientV2(directory, self._network)
             binding = None
             if self._external is not None:
                 binding = messages.ExternalAccountBinding.from_data(
@@ -331,79 +331,79 @@ class _Connection:
                     self._external.hmac_key,
                     directory,
                 )
-            wanted = messages.NewRegistration.from_data(
+            registration = messages.NewRegistration.from_data(
                 terms_of_service_agreed=True, external_account_binding=binding
             )
             if self._contact is not None:
-                wanted = wanted.update(contact=(self._contact,))
+                registration = registration.update(contact=(self._contact,))
             try:
-                found = authority.new_account(wanted)
-            except errors.ConflictError as known:
-                found = messages.RegistrationResource(
-                    body=messages.Registration(), uri=known.location
+                account = acme_client.new_account(registration)
+            except errors.ConflictError as existing:
+                account = messages.RegistrationResource(
+                    body=messages.Registration(), uri=existing.location
                 )
-                self._network.account = found
-            signs_as = directory.meta.caa_identities or ()
-            self._client = authority
-            self.facts = AuthorityFacts(tuple(signs_as), found.uri)
+                self._network.account = account
+            caa_identities = directory.meta.caa_identities or ()
+            self._client = acme_client
+            self.info = AccountInfo(tuple(caa_identities), account.uri)
         return self._client
 
     def _challenges(
-        self, order: messages.OrderResource, ways: Sequence[Way]
+        self, order: messages.OrderResource, challenge_types: Sequence[ChallengeType]
     ) -> list[tuple[messages.ChallengeBody, ChallengeProof]]:
         """Return the challenges to answer, skipping names that are already authorized."""
-        found = []
+        pending = []
         for authorization in order.authorizations:
             if authorization.body.status == messages.STATUS_VALID:
                 continue
             domain = authorization.body.identifier.value
             # Index by type name, because `acme` has no class for some challenge types.
             offered = {
-                one.chall.to_partial_json()["type"]: one for one in authorization.body.challenges
+                candidate.chall.to_partial_json()["type"]: candidate for candidate in authorization.body.challenges
             }
-            way = next((way for way in ways if way in offered), None)
-            if way is None:
-                raise errors.ClientError(f"{domain}: the CA does not offer the {ways[0]} challenge")
-            challenge = offered[way]
+            challenge_type = next((challenge_type for challenge_type in challenge_types if challenge_type in offered), None)
+            if challenge_type is None:
+                raise errors.ClientError(f"{domain}: the CA does not offer the {challenge_types[0]} challenge")
+            challenge = offered[challenge_type]
             chall, token, answer = challenge.chall, "", ""
             if isinstance(chall, challenges.KeyAuthorizationChallenge):
                 token = chall.encode("token")
                 answer = chall.key_authorization(self._key)
             if isinstance(chall, challenges.DNS01):
                 answer = chall.validation(self._key)
-            found.append((challenge, ChallengeProof(domain, way, token, answer)))
-        return found
+            pending.append((challenge, ChallengeProof(domain, challenge_type, token, answer)))
+        return pending
 
-    def _heard(self, response: Any, *_: object, **__: object) -> None:
+    def _record_response(self, response: Any, *_: object, **__: object) -> None:
         after = response.headers.get("Retry-After", "")
-        self._last = _Answer(response.status_code, int(after) if after.isdecimal() else 0)
+        self._last = _ResponseInfo(response.status_code, int(after) if after.isdecimal() else 0)
         if response.status_code >= 400:
             # A proxy in front of the CA may have sent an error in a different format.
             with contextlib.suppress(ValueError, AttributeError):
-                self._last.kind = str(response.json().get("type", "")).rpartition(":")[2]
+                self._last.error_type = str(response.json().get("type", "")).rpartition(":")[2]
 
     def _failure(self, step: Step, error: Exception, *, replaces: bool = False) -> OrderFailed:
         """Convert an `acme` exception, adding the status and Retry-After that it lacks."""
         last, detail = self._last, str(error)
         if isinstance(error, errors.ValidationError):
-            found = (one for one in error.failed_authzrs for one in one.body.challenges)
-            problem = next(one.error for one in found if one.error is not None)
-            last = _Answer(200, kind=problem.code or "")
+            failed_challenges = (item for item in error.failed_authzrs for item in item.body.challenges)
+            problem = next(item.error for item in failed_challenges if item.error is not None)
+            last = _ResponseInfo(200, error_type=problem.code or "")
             detail = f"{problem.code}: {problem.detail}"
         elif isinstance(error, errors.IssuanceError):
-            last, detail = _Answer(200, kind=error.error.code or ""), str(error.error.detail)
+            last, detail = _ResponseInfo(200, error_type=error.error.code or ""), str(error.error.detail)
         elif isinstance(error, errors.TimeoutError):
-            last, detail = _Answer(200), f"the CA did not complete the order within {LONGEST}"
+            last, detail = _ResponseInfo(200), f"the CA did not complete the order within {ORDER_TIMEOUT}"
         elif isinstance(error, messages.Error):
             detail = f"{error.code}: {error.detail}"
         elif isinstance(error, OSError):
-            last, detail = _Answer(), f"the CA cannot be reached ({type(error).__name__})"
+            last, detail = _ResponseInfo(), f"the CA cannot be reached ({type(error).__name__})"
         if last.status >= 400:
             # The cached directory or account may be stale, so register again next time.
             self._client = None
-        detail = detail[:_SHOWN].encode("ascii", "backslashreplace").decode()
-        follows = consequence(step, last.status, last.kind, last.retry_after, replaces=replaces)
-        return OrderFailed(detail, follows)
+        detail = detail[:_MAX_DETAIL_CHARS].encode("ascii", "backslashreplace").decode()
+        outcome = decide_retry(step, last.status, last.error_type, last.retry_after, replaces=replaces)
+        return OrderFailed(detail, outcome)
 
 
 class _Network(client.ClientNetwork):
@@ -413,8 +413,8 @@ class _Network(client.ClientNetwork):
 
     def post(self, url: str, obj: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(obj, messages.NewOrder) and self.replaces:
-            obj = _Replacing(obj.to_json() | {"replaces": self.replaces})
-        for _ in range(MOST_AGAIN // 2):
+            obj = _ReplacementOrder(obj.to_json() | {"replaces": self.replaces})
+        for _ in range(MAX_NONCE_RETRIES // 2):
             try:
                 return super().post(url, obj, *args, **kwargs)
             except messages.Error as error:
@@ -424,24 +424,24 @@ class _Network(client.ClientNetwork):
 
 
 @dataclass(frozen=True, slots=True)
-class _Replacing:
+class _ReplacementOrder:
     """An order payload with a `replaces` field, in a form that `acme` can serialize."""
 
-    members: dict[str, Any]
+    payload: dict[str, Any]
 
     def json_dumps(self, **_: object) -> str:
-        return json.dumps(self.members)
+        return json.dumps(self.payload)
 
 
 def new_account_key() -> bytes:
     """Generate an account key in PEM format."""
-    return pem_of(ec.generate_private_key(ec.SECP256R1()))
+    return key_to_pem(ec.generate_private_key(ec.SECP256R1()))
 
 
-def _request(names: Sequence[str]) -> tuple[bytes, bytes]:
+def _generate_csr(names: Sequence[str]) -> tuple[bytes, bytes]:
     """Generate a private key and a certificate signing request, both in PEM format."""
     key = ec.generate_private_key(ec.SECP256R1())
-    wanted = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
+    alt_names = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
-    request = builder.add_extension(wanted, critical=False).sign(key, SHA256())
-    return pem_of(key), request.public_bytes(serialization.Encoding.PEM)
+    request = builder.add_extension(alt_names, critical=False).sign(key, SHA256())
+    return key_to_pem(key), request.public_bytes(serialization.Encoding.PEM)

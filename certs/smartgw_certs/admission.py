@@ -11,9 +11,9 @@ from typing import Final
 
 from smartgw_certs.choice import Certificate
 
-EVERY: Final = 20.0
+LEASE_RENEW_SECONDS: Final = 20.0
 """How often the lease holder renews its lease, in seconds."""
-LOST_AFTER: Final = 60.0
+LEASE_TTL_SECONDS: Final = 60.0
 """Seconds without a write after which another gateway may take over the order."""
 
 
@@ -22,13 +22,13 @@ def is_held(written: float | None, now: float) -> bool:
 
     `written` is the time of the holder's last write, or None if no order is in progress.
     """
-    return written is not None and now - written < LOST_AFTER
+    return written is not None and now - written < LEASE_TTL_SECONDS
 
 
 WILDCARD: Final = "*."
 
 
-class Way(StrEnum):
+class ChallengeType(StrEnum):
     """The ACME challenge types, in order of preference."""
 
     DNS_PERSIST = "dns-persist-01"
@@ -45,13 +45,13 @@ class Obstacle(StrEnum):
     COVERED = "covered"
     NOT_YET = "not_yet"
     BUSY = "busy"
-    NO_WAY = "no_way"
+    NO_CHALLENGE = "no_way"
     CAA = "caa"
     LIMITS = "limits"
 
 
 @dataclass(frozen=True, slots=True)
-class Used:
+class RateLimitUsage:
     """Usage counted against the CA's rate limits.
 
     Attributes:
@@ -62,17 +62,17 @@ class Used:
     """
 
     orders: int = 0
-    of_domain: int = 0
-    of_name: int = 0
-    of_tenant: int = 0
+    per_domain: int = 0
+    per_name: int = 0
+    per_tenant: int = 0
 
 
-LIMITS: Final = Used(300, 50, 5)
+LIMITS: Final = RateLimitUsage(300, 50, 5)
 """The Let's Encrypt rate limits. The last 20% is reserved for manual orders."""
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class OrderCandidate:
     """A domain that may need a certificate.
 
     Attributes:
@@ -91,15 +91,15 @@ class Wanted:
 
 
 def admit(
-    wanted: Wanted,
+    candidate: OrderCandidate,
     now: float,
     *,
-    on: bool,
+    enabled: bool,
     others: Iterable[Certificate],
-    open_ways: Collection[str],
+    usable_types: Collection[str],
     caa: Collection[str],
-    used: Used,
-) -> Way | Obstacle:
+    usage: RateLimitUsage,
+) -> ChallengeType | Obstacle:
     """Return the challenge type to use for the domain, or the reason not to order.
 
     Args:
@@ -107,55 +107,55 @@ def admit(
         usable_types: The challenge types that passed the preflight checks.
         caa: The challenge types that the CAA records allow.
     """
-    if reason := unwanted(wanted, now, on=on, others=others):
+    if reason := skip_reason(candidate, now, enabled=enabled, others=others):
         return reason
-    ways = [way for way in Way if way in open_ways and may_prove(way, wanted.domain)]
-    if not ways:
-        return Obstacle.NO_WAY
-    allowed = next((way for way in ways if way in caa), None)
+    challenge_types = [challenge_type for challenge_type in ChallengeType if challenge_type in usable_types and can_validate(challenge_type, candidate.domain)]
+    if not challenge_types:
+        return Obstacle.NO_CHALLENGE
+    allowed = next((challenge_type for challenge_type in challenge_types if challenge_type in caa), None)
     if allowed is None:
         return Obstacle.CAA
-    return Obstacle.LIMITS if _exhausted(used) and not wanted.renews else allowed
+    return Obstacle.LIMITS if _limits_exhausted(usage) and not candidate.renews else allowed
 
 
-def unwanted(
-    wanted: Wanted, now: float, *, on: bool, others: Iterable[Certificate]
+def skip_reason(
+    candidate: OrderCandidate, now: float, *, enabled: bool, others: Iterable[Certificate]
 ) -> Obstacle | None:
     """Return a reason not to order that applies to all challenge types, or None."""
-    if not on:
+    if not enabled:
         return Obstacle.OFF
-    if not wanted.served:
+    if not candidate.served:
         return Obstacle.NOT_SERVED
-    if wanted.retired:
+    if candidate.retired:
         return Obstacle.RETIRED
-    if any(_covers(other, wanted.domain, now) for other in others):
+    if any(_covers(other, candidate.domain, now) for other in others):
         return Obstacle.COVERED
-    if now < wanted.next_at:
+    if now < candidate.next_at:
         return Obstacle.NOT_YET
-    return Obstacle.BUSY if is_held(wanted.written, now) else None
+    return Obstacle.BUSY if is_held(candidate.written, now) else None
 
 
-def may_prove(way: Way, domain: str) -> bool:
+def can_validate(challenge_type: ChallengeType, domain: str) -> bool:
     """Return whether a challenge type can validate a domain. HTTP cannot validate wildcards."""
-    return way is not Way.HTTP or not domain.startswith(WILDCARD)
+    return challenge_type is not ChallengeType.HTTP or not domain.startswith(WILDCARD)
 
 
 def _covers(other: Certificate, domain: str, now: float) -> bool:
     """Return whether a certificate covers the domain and has at least 1/6 of its lifetime left."""
-    enough = (other.not_after - other.not_before) / 6
-    if not other.not_before <= now <= other.not_after - enough:
+    min_remaining = (other.not_after - other.not_before) / 6
+    if not other.not_before <= now <= other.not_after - min_remaining:
         return False
     return domain in other.names if domain.startswith(WILDCARD) else other.covers(domain)
 
 
-def _exhausted(used: Used) -> bool:
+def _limits_exhausted(usage: RateLimitUsage) -> bool:
     # Counting the tenant's orders twice reserves part of the limit for other tenants.
-    if 5 * (used.orders + used.of_tenant) >= 4 * LIMITS.orders:
+    if 5 * (usage.orders + usage.per_tenant) >= 4 * LIMITS.orders:
         return True
     return any(
-        5 * count >= 4 * most
-        for count, most in (
-            (used.of_domain, LIMITS.of_domain),
-            (used.of_name, LIMITS.of_name),
+        5 * count >= 4 * limit
+        for count, limit in (
+            (usage.per_domain, LIMITS.per_domain),
+            (usage.per_name, LIMITS.per_name),
         )
     )

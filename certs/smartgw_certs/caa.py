@@ -9,8 +9,8 @@ from enum import StrEnum
 from typing import Final
 
 MAX_ALIASES: Final = 8
-_CRITICAL: Final = 128
-_KNOWN: Final = frozenset(("issue", "issuewild", "iodef", "contactemail", "contactphone"))
+_CRITICAL_FLAG: Final = 128
+_KNOWN_TAGS: Final = frozenset(("issue", "issuewild", "iodef", "contactemail", "contactphone"))
 
 
 class CaaVerdict(StrEnum):
@@ -31,28 +31,28 @@ class Caa:
 
 
 @dataclass(frozen=True, slots=True)
-class CaaQuestion:
+class CaaIssuer:
     """The issuer to check: the CA's CAA identities, the account URL and the challenge type."""
 
-    authorities: Collection[str]
+    identities: Collection[str]
     account: str
-    way: str
+    challenge_type: str
 
 
-class CaaLook:
+class CaaLookup:
     """The state of a CAA lookup as it climbs the DNS tree.
 
     Query the CAA records of `name` and pass them to `feed`, until that returns a verdict.
     """
 
-    def __init__(self, domain: str, asking: CaaQuestion) -> None:
+    def __init__(self, domain: str, issuer: CaaIssuer) -> None:
         self._wildcard = domain.startswith("*.")
-        self._above = domain.removeprefix("*.")
-        self._asking = asking
+        self._current_domain = domain.removeprefix("*.")
+        self._issuer = issuer
         self._aliases = 0
-        self.name = self._above
+        self.name = self._current_domain
 
-    def take(self, records: Sequence[Caa] | None, alias: str | None = None) -> CaaVerdict | None:
+    def feed(self, records: Sequence[Caa] | None, alias: str | None = None) -> CaaVerdict | None:
         """Process the CAA records of `name`. Return a verdict, or None to continue.
 
         Args:
@@ -62,68 +62,68 @@ class CaaLook:
         if records is None:
             return CaaVerdict.UNCLEAR
         if records:
-            return judge(records, self._asking, wildcard=self._wildcard)
+            return evaluate_caa(records, self._issuer, wildcard=self._wildcard)
         if alias is not None:
             self._aliases += 1
             self.name = alias
             return CaaVerdict.UNCLEAR if self._aliases > MAX_ALIASES else None
         # Climb from the original name, not from its CNAME target.
-        self._above = self._above.partition(".")[2]
+        self._current_domain = self._current_domain.partition(".")[2]
         self._aliases = 0
-        self.name = self._above
+        self.name = self._current_domain
         return None if self.name else CaaVerdict.ALLOWED
 
 
-def judge(records: Sequence[Caa], asking: CaaQuestion, *, wildcard: bool) -> CaaVerdict:
+def evaluate_caa(records: Sequence[Caa], issuer: CaaIssuer, *, wildcard: bool) -> CaaVerdict:
     """Evaluate the CAA record set of the closest name that has one."""
     tags = [record.tag.lower() for record in records]
     for record, tag in zip(records, tags, strict=True):
-        if record.flags & _CRITICAL and tag not in _KNOWN:
+        if record.flags & _CRITICAL_FLAG and tag not in _KNOWN_TAGS:
             return CaaVerdict.FORBIDDEN
     tag = "issuewild" if wildcard and "issuewild" in tags else "issue"
-    values = [record.value for record, known in zip(records, tags, strict=True) if known == tag]
-    allowed = not values or any(_allows(value, asking) for value in values)
+    values = [record.value for record, record_tag in zip(records, tags, strict=True) if record_tag == tag]
+    allowed = not values or any(_allows(value, issuer) for value in values)
     return CaaVerdict.ALLOWED if allowed else CaaVerdict.FORBIDDEN
 
 
-def _allows(value: str, asking: CaaQuestion) -> bool:
-    named = read_authority(value)
-    if named is None or named.name not in asking.authorities:
+def _allows(value: str, issuer: CaaIssuer) -> bool:
+    parsed = parse_issuer_value(value)
+    if parsed is None or parsed.name not in issuer.identities:
         return False
-    methods = named.parameters.get("validationmethods")
-    if methods is not None and asking.way not in map(str.strip, methods.split(",")):
+    methods = parsed.parameters.get("validationmethods")
+    if methods is not None and issuer.challenge_type not in map(str.strip, methods.split(",")):
         return False
-    return named.parameters.get("accounturi", asking.account) == asking.account
+    return parsed.parameters.get("accounturi", issuer.account) == issuer.account
 
 
 @dataclass(frozen=True, slots=True)
-class NamedAuthority:
+class IssuerValue:
     """An issuer named in a DNS record, with its parameters keyed by lowercase name."""
 
     name: str
     parameters: Mapping[str, str]
 
 
-def read_authority(value: str) -> NamedAuthority | None:
+def parse_issuer_value(value: str) -> IssuerValue | None:
     """Parse `ca.example; name=value ...` (RFC 8659 4.2). Return None if it is malformed."""
-    authority, *parameters = (part.strip() for part in value.split(";"))
-    found: dict[str, str] = {}
+    issuer_name, *parameters = (part.strip() for part in value.split(";"))
+    values: dict[str, str] = {}
     for parameter in filter(None, parameters):
-        name, equals, given = (part.strip() for part in parameter.partition("="))
-        if not equals or name.lower() in found:
+        name, equals, parameter_value = (part.strip() for part in parameter.partition("="))
+        if not equals or name.lower() in values:
             return None
-        found[name.lower()] = given
-    return NamedAuthority(authority.lower().rstrip("."), found)
+        values[name.lower()] = parameter_value
+    return IssuerValue(issuer_name.lower().rstrip("."), values)
 
 
-def persists(text: str, asking: CaaQuestion, now: float, *, wildcard: bool) -> bool:
+def is_persistent_proof(text: str, issuer: CaaIssuer, now: float, *, wildcard: bool) -> bool:
     """Return whether a TXT record authorizes this account (draft-ietf-acme-dns-persist)."""
-    named = read_authority(text)
-    if named is None or named.name not in asking.authorities:
+    parsed = parse_issuer_value(text)
+    if parsed is None or parsed.name not in issuer.identities:
         return False
-    until = named.parameters.get("persistuntil", "")
+    until = parsed.parameters.get("persistuntil", "")
     if until and not (until.isdecimal() and int(until) > now):
         return False
-    policy = named.parameters.get("policy", "").lower()
-    may = policy == "wildcard" or not wildcard
-    return may and named.parameters.get("accounturi") == asking.account
+    policy = parsed.parameters.get("policy", "").lower()
+    in_scope = policy == "wildcard" or not wildcard
+    return in_scope and parsed.parameters.get("accounturi") == issuer.account

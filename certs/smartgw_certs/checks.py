@@ -19,11 +19,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from smartgw_certs.choice import Certificate
 
-_SMALLEST_RSA = 2_048
+_MIN_RSA_BITS = 2_048
 _CURVES = ("secp256r1", "secp384r1")
-_MAX_CHAIN = 10
+_MAX_CHAIN_LENGTH = 10
 """The maximum number of certificates read from a file. CAs send two or three."""
-_UNREADABLE = (
+_PARSE_ERRORS = (
     ValueError,
     UnsupportedAlgorithm,
     x509.InvalidVersion,
@@ -33,7 +33,7 @@ _UNREADABLE = (
 """Errors that `cryptography` raises, often lazily when a certificate field is accessed."""
 
 
-class CertificateFault(StrEnum):
+class RejectionReason(StrEnum):
     """The reason why a certificate is rejected."""
 
     UNREADABLE = "unreadable"
@@ -46,34 +46,34 @@ class CertificateFault(StrEnum):
     WEAK_KEY = "weak_key"
 
 
-REMEDIES = {
-    CertificateFault.UNREADABLE: "provide a certificate and its private key, both in PEM format",
-    CertificateFault.KEY_MISMATCH: "provide the private key that matches this certificate",
-    CertificateFault.EXPIRED: "renew the certificate",
-    CertificateFault.NOT_YET_VALID: "check the system clock, or wait until it becomes valid",
-    CertificateFault.NAMES_MISSING: "use a certificate that lists the hostnames in subjectAltName",
-    CertificateFault.BROKEN_CHAIN: "use the intermediate certificates from your CA, and no others",
-    CertificateFault.NOT_FOR_SERVERS: "use a server certificate (extendedKeyUsage serverAuth)",
-    CertificateFault.WEAK_KEY: "use a certificate with a stronger key, such as ECDSA P-256",
+REJECTION_HINTS = {
+    RejectionReason.UNREADABLE: "provide a certificate and its private key, both in PEM format",
+    RejectionReason.KEY_MISMATCH: "provide the private key that matches this certificate",
+    RejectionReason.EXPIRED: "renew the certificate",
+    RejectionReason.NOT_YET_VALID: "check the system clock, or wait until it becomes valid",
+    RejectionReason.NAMES_MISSING: "use a certificate that lists the hostnames in subjectAltName",
+    RejectionReason.BROKEN_CHAIN: "use the intermediate certificates from your CA, and no others",
+    RejectionReason.NOT_FOR_SERVERS: "use a server certificate (extendedKeyUsage serverAuth)",
+    RejectionReason.WEAK_KEY: "use a certificate with a stronger key, such as ECDSA P-256",
 }
 
 
 class CertificateRefused(Exception):
     """The certificate is invalid. The message gives the reason and never includes the key."""
 
-    def __init__(self, fault: CertificateFault, detail: str) -> None:
+    def __init__(self, reason: RejectionReason, detail: str) -> None:
         super().__init__(detail)
-        self.fault = fault
+        self.reason = reason
 
 
-def read(
+def load_certificate(
     chain: bytes,
     key: bytes,
     now: float,
     names: Collection[str] = (),
     *,
     by_operator: bool = False,
-    out_of_date: bool = False,
+    ignore_validity: bool = False,
     reject_unrelated: bool = False,
 ) -> Certificate:
     """Parse and validate a PEM chain and private key, which may come from the same file.
@@ -89,12 +89,12 @@ def read(
         CertificateRefused: The certificate is invalid.
     """
     try:
-        found = _read(chain, key, now, names, by_operator=by_operator, out_of_date=out_of_date)
+        certificate = _load(chain, key, now, names, by_operator=by_operator, ignore_validity=ignore_validity)
         if reject_unrelated:
-            _check_related(x509.load_pem_x509_certificate(found.chain), chain)
-        return found
-    except _UNREADABLE:
-        _refuse(CertificateFault.UNREADABLE, "no valid PEM certificate was found")
+            _check_related(x509.load_pem_x509_certificate(certificate.chain), chain)
+        return certificate
+    except _PARSE_ERRORS:
+        _reject(RejectionReason.UNREADABLE, "no valid PEM certificate was found")
 
 
 def peek(chain: bytes) -> Certificate | None:
@@ -105,32 +105,32 @@ def peek(chain: bytes) -> Certificate | None:
     try:
         first = x509.load_pem_x509_certificate(chain)
         names = _names(first)
-    except _UNREADABLE:
+    except _PARSE_ERRORS:
         return None
     times = first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp()
     return Certificate(names, *times) if names else None
 
 
-def _read(
+def _load(
     chain: bytes,
     key: bytes,
     now: float,
     names: Collection[str],
     *,
     by_operator: bool,
-    out_of_date: bool,
+    ignore_validity: bool,
 ) -> Certificate:
-    found = x509.load_pem_x509_certificates(chain)[:_MAX_CHAIN]
-    leaf = _of_key(found, _public_key(key))
+    certificates = x509.load_pem_x509_certificates(chain)[:_MAX_CHAIN_LENGTH]
+    leaf = _find_leaf(certificates, _public_key(key))
     begin, end = leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
-    if not out_of_date and now > end:
-        _refuse(
-            CertificateFault.EXPIRED,
+    if not ignore_validity and now > end:
+        _reject(
+            RejectionReason.EXPIRED,
             f"the certificate expired on {leaf.not_valid_after_utc:%Y-%m-%d}",
         )
-    if not out_of_date and now < begin:
-        _refuse(
-            CertificateFault.NOT_YET_VALID,
+    if not ignore_validity and now < begin:
+        _reject(
+            RejectionReason.NOT_YET_VALID,
             f"the certificate is not valid until {leaf.not_valid_before_utc:%Y-%m-%d}",
         )
     certificate = Certificate(
@@ -138,28 +138,28 @@ def _read(
         not_before=begin,
         not_after=end,
         chain=b"".join(
-            one.public_bytes(serialization.Encoding.PEM) for one in _in_order(leaf, found)
+            candidate.public_bytes(serialization.Encoding.PEM) for candidate in _build_chain(leaf, certificates)
         ),
         key=key,
         by_operator=by_operator,
     )
     missing = sorted(name for name in names if not certificate.covers(name))
     if missing or not certificate.names:
-        _refuse(
-            CertificateFault.NAMES_MISSING,
+        _reject(
+            RejectionReason.NAMES_MISSING,
             f"the certificate does not cover {missing[0] if missing else 'any hostname'}",
         )
-    if not _for_servers(leaf):
-        _refuse(
-            CertificateFault.NOT_FOR_SERVERS,
+    if not _allows_server_auth(leaf):
+        _reject(
+            RejectionReason.NOT_FOR_SERVERS,
             "the certificate is not valid for server authentication",
         )
     _check_strength(leaf.public_key())
     return certificate
 
 
-def _refuse(fault: CertificateFault, detail: str) -> NoReturn:
-    raise CertificateRefused(fault, detail) from None
+def _reject(reason: RejectionReason, detail: str) -> NoReturn:
+    raise CertificateRefused(reason, detail) from None
 
 
 def _public_key(pem: bytes) -> bytes:
@@ -167,70 +167,70 @@ def _public_key(pem: bytes) -> bytes:
         # The library's RSA validation runs primality tests, which can take up to a second.
         key = serialization.load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
-        _refuse(CertificateFault.UNREADABLE, "the private key is protected by a passphrase")
+        _reject(RejectionReason.UNREADABLE, "the private key is protected by a passphrase")
     except (ValueError, UnsupportedAlgorithm):
-        _refuse(CertificateFault.UNREADABLE, "no valid PEM private key was found")
-    if isinstance(key, RSAPrivateKey) and not _is_whole(key):
-        _refuse(CertificateFault.UNREADABLE, "the RSA private key is corrupt")
-    return _encoded(key.public_key())
+        _reject(RejectionReason.UNREADABLE, "no valid PEM private key was found")
+    if isinstance(key, RSAPrivateKey) and not _is_consistent(key):
+        _reject(RejectionReason.UNREADABLE, "the RSA private key is corrupt")
+    return _to_der(key.public_key())
 
 
-def _is_whole(key: RSAPrivateKey) -> bool:
+def _is_consistent(key: RSAPrivateKey) -> bool:
     """Return whether the components of an RSA key are consistent (RFC 8017 3.2)."""
-    own = key.private_numbers()
-    p, q = own.p, own.q
+    numbers = key.private_numbers()
+    p, q = numbers.p, numbers.q
     return (
         min(p, q) > 1
-        and p * q == own.public_numbers.n
-        and own.iqmp * q % p == 1
-        and (own.d % (p - 1), own.d % (q - 1)) == (own.dmp1, own.dmq1)
-        and own.public_numbers.e * own.d % math.lcm(p - 1, q - 1) == 1
+        and p * q == numbers.public_numbers.n
+        and numbers.iqmp * q % p == 1
+        and (numbers.d % (p - 1), numbers.d % (q - 1)) == (numbers.dmp1, numbers.dmq1)
+        and numbers.public_numbers.e * numbers.d % math.lcm(p - 1, q - 1) == 1
     )
 
 
-def _encoded(key: PublicKeyTypes) -> bytes:
-    form = serialization.PublicFormat.SubjectPublicKeyInfo
-    return key.public_bytes(serialization.Encoding.DER, form)
+def _to_der(key: PublicKeyTypes) -> bytes:
+    key_format = serialization.PublicFormat.SubjectPublicKeyInfo
+    return key.public_bytes(serialization.Encoding.DER, key_format)
 
 
-def _of_key(found: Sequence[x509.Certificate], key: bytes) -> x509.Certificate:
-    for certificate in found:
+def _find_leaf(certificates: Sequence[x509.Certificate], key: bytes) -> x509.Certificate:
+    for certificate in certificates:
         try:
-            if _encoded(certificate.public_key()) == key:
+            if _to_der(certificate.public_key()) == key:
                 return certificate
         except (ValueError, UnsupportedAlgorithm):
             continue
-    _refuse(CertificateFault.KEY_MISMATCH, "the private key does not match the certificate")
+    _reject(RejectionReason.KEY_MISMATCH, "the private key does not match the certificate")
 
 
-def _in_order(leaf: x509.Certificate, found: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+def _build_chain(leaf: x509.Certificate, certificates: Sequence[x509.Certificate]) -> list[x509.Certificate]:
     """Return the chain in issuing order, starting at the leaf and omitting the root."""
     chain = [leaf]
-    others = [one for one in found if one != leaf]
+    others = [candidate for candidate in certificates if candidate != leaf]
     while chain[-1].issuer != chain[-1].subject:
-        signer = next((one for one in others if _has_signed(one, chain[-1])), None)
+        signer = next((candidate for candidate in others if _has_signed(candidate, chain[-1])), None)
         if signer is None:
             break
         others.remove(signer)
         chain.append(signer)
     if len(chain) == 1 and others and leaf.issuer != leaf.subject:
-        _refuse(
-            CertificateFault.BROKEN_CHAIN,
+        _reject(
+            RejectionReason.BROKEN_CHAIN,
             f"the certificate was issued by {_quoted(leaf.issuer)}, but none of the other "
             f"certificates signed it (found {_quoted(others[0].subject)})",
         )
-    return [leaf, *(one for one in chain[1:] if one.issuer != one.subject)]
+    return [leaf, *(candidate for candidate in chain[1:] if candidate.issuer != candidate.subject)]
 
 
 def _check_related(leaf: x509.Certificate, pem: bytes) -> None:
     """Reject certificates that are not on a path from the leaf. Cross-signed CAs are allowed."""
-    found = x509.load_pem_x509_certificates(pem)
-    if len(found) > _MAX_CHAIN:
-        _refuse(
-            CertificateFault.BROKEN_CHAIN,
-            f"the chain has {len(found)} certificates, but at most {_MAX_CHAIN} are allowed",
+    certificates = x509.load_pem_x509_certificates(pem)
+    if len(certificates) > _MAX_CHAIN_LENGTH:
+        _reject(
+            RejectionReason.BROKEN_CHAIN,
+            f"the chain has {len(certificates)} certificates, but at most {_MAX_CHAIN_LENGTH} are allowed",
         )
-    others = [other for other in found if other != leaf]
+    others = [other for other in certificates if other != leaf]
     pending = [leaf]
     while pending:
         signed = pending.pop()
@@ -238,9 +238,9 @@ def _check_related(leaf: x509.Certificate, pem: bytes) -> None:
         others = [other for other in others if other not in signers]
         pending += signers
     if others:
-        _refuse(
-            CertificateFault.BROKEN_CHAIN,
-            f"certificate {found.index(others[0]) + 1} in the file, {_quoted(others[0].subject)}, "
+        _reject(
+            RejectionReason.BROKEN_CHAIN,
+            f"certificate {certificates.index(others[0]) + 1} in the file, {_quoted(others[0].subject)}, "
             "is unrelated: it signed neither the server certificate nor any of its issuers",
         )
 
@@ -260,13 +260,13 @@ def _has_signed(signer: x509.Certificate, signed: x509.Certificate) -> bool:
 
 def _names(leaf: x509.Certificate) -> frozenset[str]:
     try:
-        found = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        return frozenset(name.lower() for name in found.get_values_for_type(x509.DNSName))
+        alt_names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return frozenset(name.lower() for name in alt_names.get_values_for_type(x509.DNSName))
     except x509.ExtensionNotFound:
         return frozenset()
 
 
-def _for_servers(leaf: x509.Certificate) -> bool:
+def _allows_server_auth(leaf: x509.Certificate) -> bool:
     try:
         uses = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
@@ -277,16 +277,16 @@ def _for_servers(leaf: x509.Certificate) -> bool:
 def _check_strength(key: PublicKeyTypes) -> None:
     """Reject short keys and key types that browsers do not accept."""
     if isinstance(key, RSAPublicKey):
-        if key.key_size < _SMALLEST_RSA:
-            _refuse(
-                CertificateFault.WEAK_KEY,
+        if key.key_size < _MIN_RSA_BITS:
+            _reject(
+                RejectionReason.WEAK_KEY,
                 f"the RSA key has {key.key_size} bits, but at least 2048 are required",
             )
     elif isinstance(key, EllipticCurvePublicKey):
         if key.curve.name not in _CURVES:
-            _refuse(
-                CertificateFault.WEAK_KEY,
+            _reject(
+                RejectionReason.WEAK_KEY,
                 f"the key uses the curve {key.curve.name}, but only P-256 and P-384 are supported",
             )
     elif not isinstance(key, Ed25519PublicKey):
-        _refuse(CertificateFault.WEAK_KEY, "the key type must be ECDSA, Ed25519 or RSA")
+        _reject(RejectionReason.WEAK_KEY, "the key type must be ECDSA, Ed25519 or RSA")

@@ -25,7 +25,7 @@ class Certificate:
     chain: bytes = field(default=b"", repr=False)
     key: bytes = field(default=b"", repr=False)
     by_operator: bool = False
-    wake: "Callable[[], Certificate | None] | None" = field(default=None, repr=False)
+    load: "Callable[[], Certificate | None] | None" = field(default=None, repr=False)
 
     def covers(self, hostname: str) -> bool:
         """Return whether the certificate is valid for a lowercase hostname."""
@@ -48,9 +48,9 @@ class CertificateIndex:
     def remove(self, certificate: Certificate) -> None:
         """Remove a certificate if it is in the index."""
         for name in certificate.names:
-            left = tuple(one for one in self._by_name.pop(name, ()) if one is not certificate)
-            if left:
-                self._by_name[name] = left
+            remaining = tuple(candidate for candidate in self._by_name.pop(name, ()) if candidate is not certificate)
+            if remaining:
+                self._by_name[name] = remaining
 
     def best(self, hostname: str, now: float) -> Certificate | None:
         """Return the best certificate for a lowercase hostname, or None.
@@ -58,20 +58,20 @@ class CertificateIndex:
         An expired certificate is used as a last resort: the client gets a warning, but the
         connection is still encrypted.
         """
-        found = [*self._by_name.get(hostname, ()), *self.find_more(hostname)]
-        found += self._by_name.get("*." + hostname.partition(".")[2], ())
+        candidates = [*self._by_name.get(hostname, ()), *self.find_more(hostname)]
+        candidates += self._by_name.get("*." + hostname.partition(".")[2], ())
 
-        def rank(one: Certificate) -> tuple[bool, bool, bool, float]:
-            if one.not_before <= now <= one.not_after:
-                return True, one.by_operator, hostname in one.names, one.not_after
-            return False, False, one.not_before <= now, one.not_after
+        def rank(candidate: Certificate) -> tuple[bool, bool, bool, float]:
+            if candidate.not_before <= now <= candidate.not_after:
+                return True, candidate.by_operator, hostname in candidate.names, candidate.not_after
+            return False, False, candidate.not_before <= now, candidate.not_after
 
-        return max(found, key=rank, default=None)
+        return max(candidates, key=rank, default=None)
 
 
 def choose(
     index: CertificateIndex,
-    asked: str | None,
+    server_name: str | None,
     base_domain: str,
     is_served: Callable[[str], bool],
     now: float,
@@ -80,9 +80,9 @@ def choose(
 
     If the name is missing or is an IP address, the first base domain's certificate is used.
     """
-    if not asked or _is_address(asked):
+    if not server_name or _is_address(server_name):
         return index.best(base_domain, now)
-    hostname = asked.lower()
+    hostname = server_name.lower()
     return index.best(hostname, now) if is_served(hostname) else None
 
 

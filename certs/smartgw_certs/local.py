@@ -16,23 +16,23 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-_ROOT_TERM: Final = timedelta(days=3_650)
-SITE_TERM: Final = timedelta(days=90)
+_ROOT_LIFETIME: Final = timedelta(days=3_650)
+LEAF_LIFETIME: Final = timedelta(days=90)
 _RENEW_BEFORE: Final = timedelta(days=180)
-_SKEW: Final = timedelta(hours=1)
+_CLOCK_SKEW: Final = timedelta(hours=1)
 
 
 @dataclass(frozen=True, slots=True)
-class LocalAuthority:
+class LocalCa:
     """A private CA's root certificate and key, both in PEM format."""
 
     root: bytes
     key: bytes = field(repr=False)
 
-    def serves(self, now: float) -> bool:
+    def can_sign(self, now: float) -> bool:
         """Return whether the root has enough lifetime left to sign new certificates."""
-        late = datetime.fromtimestamp(now, UTC) + _RENEW_BEFORE
-        return late < x509.load_pem_x509_certificate(self.root).not_valid_after_utc
+        threshold = datetime.fromtimestamp(now, UTC) + _RENEW_BEFORE
+        return threshold < x509.load_pem_x509_certificate(self.root).not_valid_after_utc
 
     def sign(self, names: Sequence[str], now: float) -> tuple[bytes, bytes]:
         """Issue a certificate for these hostnames. Return it and its new key in PEM format."""
@@ -42,7 +42,7 @@ class LocalAuthority:
         key = ec.generate_private_key(ec.SECP256R1())
         identifier = root.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         certificate = (
-            _builder(key, subject=x509.Name([]), issuer=root.subject, now=now, term=SITE_TERM)
+            _builder(key, subject=x509.Name([]), issuer=root.subject, now=now, lifetime=LEAF_LIFETIME)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(
                 # The extension must be critical because the subject is empty.
@@ -56,10 +56,10 @@ class LocalAuthority:
             )
             .sign(signer, SHA256())
         )
-        return certificate.public_bytes(serialization.Encoding.PEM), pem_of(key)
+        return certificate.public_bytes(serialization.Encoding.PEM), key_to_pem(key)
 
 
-def read_authority(root: bytes, key: bytes) -> LocalAuthority:
+def load_local_ca(root: bytes, key: bytes) -> LocalCa:
     """Load a private CA from PEM. Only the first certificate is used, because clients trust it.
 
     Raises:
@@ -72,10 +72,10 @@ def read_authority(root: bytes, key: bytes) -> LocalAuthority:
         certificate.verify_directly_issued_by(certificate)
     except InvalidSignature:
         raise ValueError("the root certificate has an invalid signature") from None
-    return LocalAuthority(certificate.public_bytes(serialization.Encoding.PEM), key)
+    return LocalCa(certificate.public_bytes(serialization.Encoding.PEM), key)
 
 
-def new_authority(name: str, domain: str, now: float) -> LocalAuthority:
+def new_local_ca(name: str, domain: str, now: float) -> LocalCa:
     """Create a private CA for a domain and its subdomains."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -92,14 +92,14 @@ def new_authority(name: str, domain: str, now: float) -> LocalAuthority:
         False,
     )
     certificate = (
-        _builder(key, subject, issuer=subject, now=now, term=_ROOT_TERM)
+        _builder(key, subject, issuer=subject, now=now, lifetime=_ROOT_LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(x509.KeyUsage(key_cert_sign=True, crl_sign=True, **usage), critical=True)
         .add_extension(x509.NameConstraints([x509.DNSName(domain)], None), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, SHA256())
     )
-    return LocalAuthority(certificate.public_bytes(serialization.Encoding.PEM), pem_of(key))
+    return LocalCa(certificate.public_bytes(serialization.Encoding.PEM), key_to_pem(key))
 
 
 def _builder(
@@ -107,10 +107,10 @@ def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     now: float,
-    term: timedelta,
+    lifetime: timedelta,
 ) -> x509.CertificateBuilder:
     # Backdate the certificate so that clients with a slow clock accept it.
-    begin = datetime.fromtimestamp(now, UTC) - _SKEW
+    begin = datetime.fromtimestamp(now, UTC) - _CLOCK_SKEW
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -118,11 +118,11 @@ def _builder(
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(begin)
-        .not_valid_after(begin + term)
+        .not_valid_after(begin + lifetime)
     )
 
 
-def pem_of(key: PrivateKeyTypes) -> bytes:
+def key_to_pem(key: PrivateKeyTypes) -> bytes:
     """Serialize a private key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM,

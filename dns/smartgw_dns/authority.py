@@ -22,30 +22,30 @@ from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.zone import wire_of
 
-SECONDS: Final = 3.0
+QUERY_TIMEOUT: Final = 3.0
 """Seconds to wait for a response from one server."""
-RATE: Final = 10
+QUERIES_PER_SECOND: Final = 10
 """Maximum queries per second to one server."""
-SERVERS: Final = 13
+MAX_NAME_SERVERS: Final = 13
 """Maximum number of name servers queried per zone."""
-CUTS: Final = 8
+MAX_DELEGATIONS: Final = 8
 """Maximum number of delegations followed below the registered domain."""
-PACED: Final = 10_000
-OURS: Final = "this gateway"
+MAX_PACED_SERVERS: Final = 10_000
+LOCAL_SERVER_NAME: Final = "this gateway"
 _PAYLOAD = 1_232
 _NO_FLAGS: Final = dns.flags.Flag(0)
-_FAULTS = (dns.exception.DNSException, OSError, TimeoutError, EOFError, ValueError)
+_QUERY_ERRORS = (dns.exception.DNSException, OSError, TimeoutError, EOFError, ValueError)
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class ZoneAnswers:
     """The answers of all name servers of `zone`, by server; empty if none is known."""
 
     zone: str
     servers: Mapping[str, DnsAnswer]
 
 
-class Authority:
+class NameServerClient:
     """A client for authoritative name servers. Create it on the event loop that uses it.
 
     Args:
@@ -67,47 +67,47 @@ class Authority:
         self._permitted = permitted
         self._port = port
         self._resolvers = list(resolvers)
-        self._turns: dict[str, float] = {}
+        self._next_query_at: dict[str, float] = {}
 
-    async def ask(self, name: str, rdtype: str, registered: str) -> Told:
+    async def query(self, name: str, rdtype: str, registered: str) -> ZoneAnswers:
         """Query every name server of the zone that contains `name`.
 
         Only `registered`, the name's registered domain, is sent to the resolver, because it exists
         before the tenant creates any record.
         """
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
-        if (own := self._own(question, kind)) is not None:
-            return Told(own[0], {OURS: _said(own[1], question)})
+        if (local := self._answer_locally(question, kind)) is not None:
+            return ZoneAnswers(local[0], {LOCAL_SERVER_NAME: _parse_answer(local[1], question)})
         zone, names = await self._zone_of(dns.name.from_text(registered))
         servers = await self._addresses_of(names)
-        for _ in range(CUTS):
-            messages = await self._ask_each(servers, question, kind)
-            cuts = (_cut(message, question, zone) for message in messages.values() if message)
+        for _ in range(MAX_DELEGATIONS):
+            messages = await self._query_all(servers, question, kind)
+            cuts = (_referral(message, question, zone) for message in messages.values() if message)
             cut = next((found for found in cuts if found is not None), None)
             if cut is None:
                 break
             zone, names = cut
             servers = await self._addresses_of(names)
-        return Told(
-            _text(zone), {server: _said(message, question) for server, message in messages.items()}
+        return ZoneAnswers(
+            _text(zone), {server: _parse_answer(message, question) for server, message in messages.items()}
         )
 
-    async def ask_parent(self, zone: str) -> dict[str, DnsAnswer]:
+    async def query_parent(self, zone: str) -> dict[str, DnsAnswer]:
         """Query the parent zone's name servers for the DS; empty if none can be found."""
-        name = above = dns.name.from_text(zone)
+        name = parent = dns.name.from_text(zone)
         if name != dns.name.root:
-            above = name.parent()
-        return await self.ask_named([*map(str, (await self._zone_of(above))[1])], zone, "DS")
+            parent = name.parent()
+        return await self.query_servers([*map(str, (await self._zone_of(parent))[1])], zone, "DS")
 
-    async def ask_named(
+    async def query_servers(
         self, servers: Sequence[str], name: str, rdtype: str
     ) -> dict[str, DnsAnswer]:
         """Query name servers by hostname; a server with no allowed IP reports `no address`."""
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
-        names = sorted(map(dns.name.from_text, servers))[:SERVERS]
-        found = await self._ask_each(await self._addresses_of(names), question, kind)
+        names = sorted(map(dns.name.from_text, servers))[:MAX_NAME_SERVERS]
+        found = await self._query_all(await self._addresses_of(names), question, kind)
         return {
-            server: _said(found[server], question) if server in found else DnsAnswer("no address")
+            server: _parse_answer(found[server], question) if server in found else DnsAnswer("no address")
             for server in map(_text, names)
         }
 
@@ -116,24 +116,24 @@ class Authority:
     ) -> DnsAnswer:
         """Query the resolver. A validating resolver returns SERVFAIL for invalid signatures."""
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
-        if (own := self._own(question, kind)) is not None:
-            return _said(own[1], question)
+        if (local := self._answer_locally(question, kind)) is not None:
+            return _parse_answer(local[1], question)
         message = await self._recurse(question, kind, flags)
-        said = replace(_said(message, question), authoritative=True)
-        if said.rcode != "SERVFAIL":
-            return said
+        answer = replace(_parse_answer(message, question), authoritative=True)
+        if answer.rcode != "SERVFAIL":
+            return answer
         unchecked = await self._recurse(question, kind, dns.flags.CD)
-        return replace(said, without_checks=_said(unchecked, question).rcode)
+        return replace(answer, without_checks=_parse_answer(unchecked, question).rcode)
 
     async def addresses(self, name: str, *, flags: dns.flags.Flag = _NO_FLAGS) -> tuple[str, ...]:
         """Return the IP addresses of a name, following its aliases."""
-        asked = (self.resolve(name, kind, flags=flags) for kind in ("A", "AAAA"))
-        found = await asyncio.gather(*asked)
-        return tuple(dict.fromkeys(ip for said in found for ip in said.addresses))
+        lookups = (self.resolve(name, kind, flags=flags) for kind in ("A", "AAAA"))
+        found = await asyncio.gather(*lookups)
+        return tuple(dict.fromkeys(ip for answer in found for ip in answer.addresses))
 
     # ---- Local zones ----
 
-    def _own(
+    def _answer_locally(
         self, name: dns.name.Name, rdtype: dns.rdatatype.RdataType
     ) -> tuple[str, dns.message.Message] | None:
         """Answer from the gateway's own zones. Return None for other or delegated names."""
@@ -167,41 +167,41 @@ class Authority:
             if not owners or not name.is_subdomain(owners[0]) or owners[0] == name:
                 return name, []
             name = owners[0]
-            above = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
-            names = [] if above is None else _targets(above.answer, name)
+            parent = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
+            names = [] if parent is None else _targets(parent.answer, name)
         return name, names
 
     async def _addresses_of(self, names: Sequence[dns.name.Name]) -> dict[str, str]:
         """Return one allowed address of each server."""
 
-        async def one(name: dns.name.Name) -> tuple[str, str | None]:
+        async def allowed_address(name: dns.name.Name) -> tuple[str, str | None]:
             found = await self.addresses(_text(name), flags=dns.flags.CD)
             return _text(name), next((ip for ip in found if self._permitted(ip) is None), None)
 
-        found = await asyncio.gather(*map(one, names[:SERVERS]))
+        found = await asyncio.gather(*map(allowed_address, names[:MAX_NAME_SERVERS]))
         return {server: ip for server, ip in found if ip is not None}
 
-    async def _ask_each(
+    async def _query_all(
         self, servers: Mapping[str, str], name: dns.name.Name, rdtype: dns.rdatatype.RdataType
     ) -> dict[str, dns.message.Message | None]:
         question = dns.message.make_query(name, rdtype, flags=0, payload=_PAYLOAD, use_edns=0)
 
-        async def one(ip: str) -> dns.message.Message | None:
-            await self._turn(ip)
+        async def query_server(ip: str) -> dns.message.Message | None:
+            await self._throttle(ip)
             return await _exchange(question, ip, self._port)
 
         # A zone can point all its server names at one address, to fill that server's queue.
         ips = list(dict.fromkeys(servers.values()))
-        found = dict(zip(ips, await asyncio.gather(*map(one, ips)), strict=True))
+        found = dict(zip(ips, await asyncio.gather(*map(query_server, ips)), strict=True))
         return {server: found[ip] for server, ip in servers.items()}
 
-    async def _turn(self, ip: str) -> None:
+    async def _throttle(self, ip: str) -> None:
         """Wait until the rate limit allows another query to this server."""
         now = asyncio.get_running_loop().time()
-        at = max(now, self._turns.get(ip, 0.0))
-        if len(self._turns) >= PACED:
-            self._turns = {other: due for other, due in self._turns.items() if due > now}
-        self._turns[ip] = at + 1 / RATE
+        at = max(now, self._next_query_at.get(ip, 0.0))
+        if len(self._next_query_at) >= MAX_PACED_SERVERS:
+            self._next_query_at = {other: due for other, due in self._next_query_at.items() if due > now}
+        self._next_query_at[ip] = at + 1 / QUERIES_PER_SECOND
         await asyncio.sleep(at - now)
 
     async def _recurse(
@@ -227,10 +227,10 @@ class Authority:
         return None
 
 
-async def ask_at(address: tuple[str, int], name: str, rdtype: str) -> DnsAnswer:
+async def query_address(address: tuple[str, int], name: str, rdtype: str) -> DnsAnswer:
     """Query the name server at an IP address and port."""
     question = dns.message.make_query(name, rdtype, flags=0, payload=_PAYLOAD, use_edns=0)
-    return _said(await _exchange(question, *address), question.question[0].name)
+    return _parse_answer(await _exchange(question, *address), question.question[0].name)
 
 
 def serial_in(message: dns.message.Message) -> int | None:
@@ -244,16 +244,16 @@ async def _exchange(
 ) -> dns.message.Message | None:
     """Query over UDP, retrying over TCP on truncation. Return None if there is no answer."""
     try:
-        async with asyncio.timeout(SECONDS):
+        async with asyncio.timeout(QUERY_TIMEOUT):
             message, _ = await dns.asyncquery.udp_with_fallback(
-                question, host, SECONDS, port, ignore_unexpected=True
+                question, host, QUERY_TIMEOUT, port, ignore_unexpected=True
             )
-    except _FAULTS:
+    except _QUERY_ERRORS:
         return None
     return message
 
 
-def _said(message: dns.message.Message | None, name: dns.name.Name) -> DnsAnswer:
+def _parse_answer(message: dns.message.Message | None, name: dns.name.Name) -> DnsAnswer:
     """Parse an answer: the records at the name, and the addresses at the end of its aliases."""
     if message is None:
         return DnsAnswer("timeout")
@@ -290,7 +290,7 @@ def _said(message: dns.message.Message | None, name: dns.name.Name) -> DnsAnswer
     )
 
 
-def _cut(
+def _referral(
     message: dns.message.Message, name: dns.name.Name, zone: dns.name.Name
 ) -> tuple[dns.name.Name, list[dns.name.Name]] | None:
     """Return the zone that a referral leads to, and its name servers, or None."""

@@ -13,7 +13,7 @@ _VERSION = b"\x01\0\0\0"
 _HASH_BYTES = 8
 # RFC 9018 4.3: accept cookies up to an hour old or five minutes in the future. Every response
 # carries a fresh cookie.
-_MOST_AGE, _MOST_AHEAD = 3_600, 300
+_MAX_AGE_SECONDS, _MAX_SKEW_SECONDS = 3_600, 300
 
 
 def server_cookie(secret: bytes, client: bytes, address: bytes, now: int) -> bytes:
@@ -29,15 +29,15 @@ def server_cookie(secret: bytes, client: bytes, address: bytes, now: int) -> byt
     return _VERSION + stamp + _hash(secret, client, address, _VERSION + stamp)
 
 
-def is_ours(secret: bytes, cookie: bytes, address: bytes, now: int) -> bool:
+def is_valid_cookie(secret: bytes, cookie: bytes, address: bytes, now: int) -> bool:
     """Return whether a full (client and server) cookie was recently issued to this address."""
     if len(cookie) != CLIENT_BYTES + SERVER_BYTES:
         return False
-    client, head, told = cookie[:8], cookie[8:16], cookie[16:]
+    client, head, digest = cookie[:8], cookie[8:16], cookie[16:]
     age = (now - int.from_bytes(head[4:], "big") + (1 << 31)) % (1 << 32) - (1 << 31)
-    if head[:4] != _VERSION or not -_MOST_AHEAD <= age <= _MOST_AGE:
+    if head[:4] != _VERSION or not -_MAX_SKEW_SECONDS <= age <= _MAX_AGE_SECONDS:
         return False
-    return hmac.compare_digest(told, _hash(secret, client, address, head))
+    return hmac.compare_digest(digest, _hash(secret, client, address, head))
 
 
 def _hash(secret: bytes, client: bytes, address: bytes, head: bytes) -> bytes:

@@ -31,6 +31,6 @@ class DnsAnswer:
     ds_ttl: int = 0
 
     @property
-    def answers(self) -> bool:
+    def is_definitive(self) -> bool:
         """Whether the response is a definitive positive or negative answer."""
         return self.rcode in ("NOERROR", "NXDOMAIN") and self.authoritative

@@ -14,40 +14,40 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
-from smartgw_dns.zones.catalog import AAAA, A, Answer, Owned
+from smartgw_dns.zones.catalog import AAAA, A, Answer, OwnedRRset
 from smartgw_dns.zones.changes import Difference
 from smartgw_dns.zones.master import rdata_text
 from smartgw_dns.zones.zone import SOA, text_of, type_text
 
-LONGEST_KEPT = 86_400
-MOST_SHOWN = 100
+MAX_CACHE_SECONDS = 86_400
+MAX_SECTION_RECORDS = 100
 """Maximum records per section (about 50 us each). Larger answers need the wire format."""
-MOST_OCTETS = 320_000
+MAX_REPORT_BYTES = 320_000
 """Maximum rdata bytes in the report of a write's effects, and in each answer. A short record counts
 as 64 bytes, so this allows 5,000 of them.
 """
-_LEAST_OCTETS = 64
+_MIN_RECORD_BYTES = 64
 _RECORD = struct.Struct("!HHIH")
-_SHORT = 300  # the text of rdata up to this size is cached
+_MAX_CACHED_RDATA_BYTES = 300  # the text of rdata up to this size is cached
 
 
 def answer_json(qname: bytes, rdtype: int, answer: Answer, *, recursion: bool) -> dict[str, Any]:
     """Return an answer from the gateway's zones. `recursion`: the client may use resolvers."""
-    shown = _head(qname, rdtype, answer.rcode, aa=answer.authoritative, tc=False, ra=recursion)
+    document = _head(qname, rdtype, answer.rcode, aa=answer.authoritative, tc=False, ra=recursion)
     sections = {
         "Answer": answer.answer,
         "Authority": answer.authority,
         "Additional": answer.additional,
     }
     for name, section in sections.items():
-        _show(shown, name, chain.from_iterable(map(_of_ours, section)))
-    return shown
+        _add_section(document, name, chain.from_iterable(map(_local_records, section)))
+    return document
 
 
 def message_json(qname: bytes, rdtype: int, message: dns.message.Message) -> dict[str, Any]:
     """Convert a resolver's response to JSON."""
     flags = message.flags
-    shown = _head(
+    document = _head(
         qname,
         rdtype,
         int(message.rcode()),
@@ -55,58 +55,58 @@ def message_json(qname: bytes, rdtype: int, message: dns.message.Message) -> dic
         tc=bool(flags & dns.flags.TC),
         ra=True,
     )
-    shown["AD"] = bool(flags & dns.flags.AD)
+    document["AD"] = bool(flags & dns.flags.AD)
     for name, section in (("Answer", message.answer), ("Authority", message.authority)):
-        _show(shown, name, _records(section))
-    return shown
+        _add_section(document, name, _records(section))
+    return document
 
 
-def _show(shown: dict[str, Any], name: str, records: Iterator[dict[str, Any]]) -> None:
+def _add_section(document: dict[str, Any], name: str, records: Iterator[dict[str, Any]]) -> None:
     """Add a non-empty section, truncated to the record limit."""
-    if some := [*islice(records, MOST_SHOWN)]:
-        shown[name] = some
-        shown["TC"] = shown["TC"] or next(records, None) is not None
+    if included := [*islice(records, MAX_SECTION_RECORDS)]:
+        document[name] = included
+        document["TC"] = document["TC"] or next(records, None) is not None
 
 
-def kept_seconds(shown: dict[str, Any]) -> int | None:
+def cache_seconds(document: dict[str, Any]) -> int | None:
     """Return how long an answer may be cached: the lowest TTL, or None if it must not be.
 
     For a negative answer, this comes from its SOA (RFC 2308 5).
     """
-    if shown["Status"] not in (0, 3):
+    if document["Status"] not in (0, 3):
         return None
-    ttls = [record["TTL"] for record in shown.get("Answer", ())]
+    ttls = [record["TTL"] for record in document.get("Answer", ())]
     # This also applies after an alias, whose TTL may far exceed its target's negative TTL.
-    ttls += [record["TTL"] for record in shown.get("Authority", ()) if record["type"] == SOA]
-    return min((*ttls, LONGEST_KEPT)) if ttls else None
+    ttls += [record["TTL"] for record in document.get("Authority", ()) if record["type"] == SOA]
+    return min((*ttls, MAX_CACHE_SECONDS)) if ttls else None
 
 
-def wire_kept_seconds(message: bytes) -> int | None:
+def wire_cache_seconds(message: bytes) -> int | None:
     """Return how long a wire-format response may be cached, or None if it must not be."""
     questions, answers, authority = (
-        int.from_bytes(message[at : at + 2], "big") for at in (4, 6, 8)
+        int.from_bytes(message[offset : offset + 2], "big") for offset in (4, 6, 8)
     )
-    at = 12
+    offset = 12
     for _ in range(questions):
-        at = _behind_name(message, at) + 4
+        offset = _skip_name(message, offset) + 4
     sections: list[list[dict[str, int]]] = []
     for count in (answers, authority):
         sections.append([])
         for _ in range(count):
-            at = _behind_name(message, at)
-            rdtype, _, ttl, size = _RECORD.unpack_from(message, at)
+            offset = _skip_name(message, offset)
+            rdtype, _, ttl, size = _RECORD.unpack_from(message, offset)
             sections[-1].append({"type": rdtype, "TTL": ttl})
-            at += _RECORD.size + size
+            offset += _RECORD.size + size
     answer, authorities = sections
-    return kept_seconds({"Status": message[3] & 0xF, "Answer": answer, "Authority": authorities})
+    return cache_seconds({"Status": message[3] & 0xF, "Answer": answer, "Authority": authorities})
 
 
-def _behind_name(message: bytes, at: int) -> int:
-    while length := message[at]:
+def _skip_name(message: bytes, offset: int) -> int:
+    while length := message[offset]:
         if length >= 0xC0:
-            return at + 2
-        at += length + 1
-    return at + 1
+            return offset + 2
+        offset += length + 1
+    return offset + 1
 
 
 def _head(qname: bytes, rdtype: int, rcode: int, *, aa: bool, tc: bool, ra: bool) -> dict[str, Any]:
@@ -122,10 +122,10 @@ def _head(qname: bytes, rdtype: int, rcode: int, *, aa: bool, tc: bool, ra: bool
     }
 
 
-def _of_ours(owned: Owned) -> Iterator[dict[str, Any]]:
+def _local_records(owned: OwnedRRset) -> Iterator[dict[str, Any]]:
     rrset, name = owned.rrset, text_of(owned.owner)
     for rdata in rrset.rdatas:
-        text = (_kept_text if len(rdata) <= _SHORT else _text)(rrset.rdtype, rdata)
+        text = (_cached_text if len(rdata) <= _MAX_CACHED_RDATA_BYTES else _text)(rrset.rdtype, rdata)
         yield {"name": name, "type": rrset.rdtype, "TTL": rrset.ttl, "data": text}
 
 
@@ -137,7 +137,7 @@ def _text(rdtype: int, rdata: bytes) -> str:
 
 
 # Most answers repeat the same NS and SOA records, and dnspython takes 50 us for each.
-_kept_text = lru_cache(4_096)(_text)
+_cached_text = lru_cache(4_096)(_text)
 
 
 def _records(section: Iterable[dns.rrset.RRset]) -> Iterator[dict[str, Any]]:
@@ -153,22 +153,22 @@ def _records(section: Iterable[dns.rrset.RRset]) -> Iterator[dict[str, Any]]:
 
 def differences_json(differences: Iterable[Difference]) -> list[dict[str, Any]]:
     """Return the effects of a change, up to `MAX_REPORT_BYTES` but always at least one."""
-    told: list[dict[str, Any]] = []
+    effects: list[dict[str, Any]] = []
     octets = 0
     for difference in differences:
-        octets += octets_of(difference)
-        if told and octets > MOST_OCTETS:
+        octets += difference_size(difference)
+        if effects and octets > MAX_REPORT_BYTES:
             break
-        told.append(difference_json(difference))
-    return told
+        effects.append(difference_json(difference))
+    return effects
 
 
-def octets_of(difference: Difference) -> int:
+def difference_size(difference: Difference) -> int:
     """Return the size of a difference in bytes of rdata."""
     return sum(
-        max(len(rdata), _LEAST_OCTETS)
+        max(len(rdata), _MIN_RECORD_BYTES)
         for answer in (difference.before, difference.after)
-        for owned in _telling(answer)
+        for owned in _relevant_rrsets(answer)
         for rdata in owned.rrset.rdatas
     )
 
@@ -182,24 +182,24 @@ def difference_json(difference: Difference) -> dict[str, Any]:
         "effect": None if effect is None else effect.value,
         "caused_by": None if effect is None else text_of(difference.by),
         "message": str(difference),
-        "before": _brief(difference.before),
-        "after": _brief(difference.after),
+        "before": _summary(difference.before),
+        "after": _summary(difference.after),
     }
 
 
-def _brief(answer: Answer) -> dict[str, Any]:
+def _summary(answer: Answer) -> dict[str, Any]:
     return {
         "status": dns.rcode.to_text(dns.rcode.Rcode.make(answer.rcode)),
-        "records": [line for owned in _telling(answer) for line in _lines(owned)],
+        "records": [line for owned in _relevant_rrsets(answer) for line in _lines(owned)],
     }
 
 
-def _telling(answer: Answer) -> tuple[Owned, ...]:
+def _relevant_rrsets(answer: Answer) -> tuple[OwnedRRset, ...]:
     # A referral's records are in the authority section.
     return answer.answer or (() if answer.authoritative else answer.authority)
 
 
-def _lines(owned: Owned) -> list[str]:
+def _lines(owned: OwnedRRset) -> list[str]:
     rrset = owned.rrset
     head = f"{text_of(owned.owner)} {rrset.ttl} {type_text(rrset.rdtype)}"
     return [f"{head} {rdata_text(rrset.rdtype, rdata)}" for rdata in rrset.rdatas]

@@ -13,27 +13,27 @@ import dns.rrset
 from smartgw_dns.dnssec.proofs import prove
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.query import HEADER, TYPE_AND_CLASS
-from smartgw_dns.zones.catalog import ANY, Answer, Catalog, Owned
+from smartgw_dns.zones.catalog import ANY, Answer, Catalog, OwnedRRset
 from smartgw_dns.zones.zone import (
     ASTERISK,
     CNAME,
     DNAME,
     NSEC,
     RRSIG,
-    Fit,
+    MatchKind,
     Match,
     Zone,
     name_of,
-    starts,
+    label_offsets,
 )
 
-MOST_BYTES = 65_535
+MAX_MESSAGE_BYTES = 65_535
 # Above these limits dnspython takes as long as 45 requests, because it looks up every name suffix
 # in a dictionary and creates an object per record. Signed answers are just as slow.
-_MOST_LABELS, _MOST_RECORDS = 12, 50
-_LAST_TARGET = 0x3FFF
+_MAX_LABELS, _MAX_RECORDS = 12, 50
+_MAX_POINTER_OFFSET = 0x3FFF
 _AA, _TC = int(dns.flags.AA), int(dns.flags.TC)
-_NOTHING = (0, 0, 0), b""
+_EMPTY_SECTIONS = (0, 0, 0), b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,15 +76,15 @@ class EncodedAnswer:
     zone: Zone | None = None
     gap: OpenGap | None = None
 
-    def closed(self, proof: bytes) -> "EncodedAnswer":
+    def with_proof(self, proof: bytes) -> "EncodedAnswer":
         """Return the records to send, given the proof for `gap`."""
         if self.gap is None or proof.startswith(self.gap.present):
             return self
-        whole = (self.counts[0], self.counts[1] + self.gap.records, 0), self.body + proof
-        return EncodedAnswer(self.flags, *whole, *whole, self.account)
+        full = (self.counts[0], self.counts[1] + self.gap.records, 0), self.body + proof
+        return EncodedAnswer(self.flags, *full, *full, self.account)
 
 
-def write_for(
+def encode_for_name(
     catalog: Catalog, zone: Zone, place: Match, qname: bytes, qtype: int, dnssec: bool = False
 ) -> tuple[EncodedAnswer, bool]:
     """Encode the answer for a name, if possible for all names with the same length and `place`.
@@ -93,23 +93,23 @@ def write_for(
     for its `gap`.
     """
     account = account_of(place, qtype)
-    alike = _alike(qname, place)
-    if alike is not None:
-        answer = catalog.lookup_wire(alike, qtype)
-        if _serves_all(answer, place) and not _shows(answer, alike, place):
-            if not (dnssec and isinstance(zone, SignedZone)) or place.fit is Fit.CUT:
-                return write(prove(answer) if dnssec else answer, alike, account, zone), True
+    placeholder = _placeholder_name(qname, place)
+    if placeholder is not None:
+        answer = catalog.lookup_wire(placeholder, qtype)
+        if _serves_all(answer, place) and not _contains_placeholder(answer, placeholder, place):
+            if not (dnssec and isinstance(zone, SignedZone)) or place.fit is MatchKind.CUT:
+                return write(prove(answer) if dnssec else answer, placeholder, account, zone), True
             if not answer.glue:
-                return _write_open(answer, alike, account, zone), True
+                return _write_open(answer, placeholder, account, zone), True
     answer = catalog.lookup_wire(qname, qtype)
-    own = write(prove(answer) if dnssec else answer, qname, account)
-    return own, len(place.key) == len(qname) and place.fit in (Fit.EXACT, Fit.CUT)
+    encoded = write(prove(answer) if dnssec else answer, qname, account)
+    return encoded, len(place.key) == len(qname) and place.fit in (MatchKind.EXACT, MatchKind.CUT)
 
 
-def _write_open(answer: Answer, alike: bytes, account: object, zone: SignedZone) -> EncodedAnswer:
+def _write_open(answer: Answer, placeholder: bytes, account: object, zone: SignedZone) -> EncodedAnswer:
     """Encode an answer for all gaps. It has no optional addresses, so that a proof can follow."""
     proven = prove(replace(answer, additional=()), first_gap=False)
-    written = write(proven, alike, account, zone)
+    written = write(proven, placeholder, account, zone)
     present = (o.rrset.records(o.owner)[0] for o in proven.authority if o.rrset.rdtype == NSEC)
     return written if written.flags & _TC else replace(written, gap=OpenGap(zone, tuple(present)))
 
@@ -121,39 +121,39 @@ def account_of(place: Match, qtype: int) -> object:
     the rate.
     """
     entry = place.entry
-    if place.fit is Fit.DNAME:
-        serving = DNAME
-    elif place.fit in (Fit.MISSING, Fit.CUT):
-        serving = 0
+    if place.fit is MatchKind.DNAME:
+        served_type = DNAME
+    elif place.fit in (MatchKind.MISSING, MatchKind.CUT):
+        served_type = 0
     elif qtype == ANY or entry.get(qtype) is not None:
-        serving = qtype
+        served_type = qtype
     else:
-        serving = CNAME if entry.get(CNAME) is not None else 0
-    return place.key, serving
+        served_type = CNAME if entry.get(CNAME) is not None else 0
+    return place.key, served_type
 
 
-def _alike(qname: bytes, place: Match) -> bytes | None:
+def _placeholder_name(qname: bytes, place: Match) -> bytes | None:
     """Return a placeholder name of the same length that matches the same entry, or None.
 
     Its answer is valid for all such names unless the records contain the placeholder (see
     `_contains_placeholder`).
     """
-    if place.fit in (Fit.EXACT, Fit.DNAME) or (place.fit is Fit.CUT and place.key == qname.lower()):
+    if place.fit in (MatchKind.EXACT, MatchKind.DNAME) or (place.fit is MatchKind.CUT and place.key == qname.lower()):
         return None
-    end = _end(place)
-    made, left = b"", len(qname) - len(end)
-    while left:
-        label = min(left - 1, 63)
-        if left - 1 - label == 1:
+    end = _shared_suffix(place)
+    prefix, remaining = b"", len(qname) - len(end)
+    while remaining:
+        label = min(remaining - 1, 63)
+        if remaining - 1 - label == 1:
             label -= 1  # the next label needs two octets
-        made += bytes((label,)) + b"\xff" * label
-        left -= label + 1
-    return made + end
+        prefix += bytes((label,)) + b"\xff" * label
+        remaining -= label + 1
+    return prefix + end
 
 
-def _end(place: Match) -> bytes:
+def _shared_suffix(place: Match) -> bytes:
     """Return the suffix shared by all names with the same answer."""
-    return place.key[len(ASTERISK) :] if place.fit is Fit.WILDCARD else place.key
+    return place.key[len(ASTERISK) :] if place.fit is MatchKind.WILDCARD else place.key
 
 
 def _serves_all(answer: Answer, place: Match) -> bool:
@@ -167,18 +167,18 @@ def _serves_all(answer: Answer, place: Match) -> bool:
     )
 
 
-def _shows(answer: Answer, alike: bytes, place: Match) -> bool:
-    """Return whether the records contain the name from `_alike`, or a part of it.
+def _contains_placeholder(answer: Answer, placeholder: bytes, place: Match) -> bool:
+    """Return whether the records contain the name from `_placeholder_name`, or a part of it.
 
     A compression pointer there would be wrong for other names.
     """
-    end = len(alike) - len(_end(place))
-    made = alike[max(at for at in starts(alike) if at < end) :]
-    shown = (*answer.answer, *answer.authority, *answer.additional)
+    end = len(placeholder) - len(_shared_suffix(place))
+    prefix = placeholder[max(at for at in label_offsets(placeholder) if at < end) :]
+    rrsets = (*answer.answer, *answer.authority, *answer.additional)
     return any(
-        (owned.owner != alike and owned.owner.lower().endswith(made))
-        or any(len(rdata) >= len(made) and made in rdata.lower() for rdata in owned.rrset.rdatas)
-        for owned in shown
+        (owned.owner != placeholder and owned.owner.lower().endswith(prefix))
+        or any(len(rdata) >= len(prefix) and prefix in rdata.lower() for rdata in owned.rrset.rdatas)
+        for owned in rrsets
     )
 
 
@@ -186,33 +186,33 @@ def write(answer: Answer, qname: bytes, account: object, zone: Zone | None = Non
     """Encode an answer with compression, as it follows the question."""
     flags = answer.rcode | (_AA if answer.authoritative else 0)
     needed = answer.additional[: answer.glue]
-    whole = _sections(qname, answer.answer, answer.authority, answer.additional)
-    short = whole
-    if whole is None or len(needed) < len(answer.additional):
+    full = _sections(qname, answer.answer, answer.authority, answer.additional)
+    short = full
+    if full is None or len(needed) < len(answer.additional):
         short = _sections(qname, answer.answer, answer.authority, needed)
-        whole = whole or short
-    if whole is None or short is None:
-        return EncodedAnswer(flags | _TC, *_NOTHING, *_NOTHING, account, zone)
-    return EncodedAnswer(flags, *whole, *short, account, zone)
+        full = full or short
+    if full is None or short is None:
+        return EncodedAnswer(flags | _TC, *_EMPTY_SECTIONS, *_EMPTY_SECTIONS, account, zone)
+    return EncodedAnswer(flags, *full, *short, account, zone)
 
 
 def _sections(
-    qname: bytes, *sections: tuple[Owned, ...]
+    qname: bytes, *sections: tuple[OwnedRRset, ...]
 ) -> tuple[tuple[int, int, int], bytes] | None:
     """Return the number of records in each section, and their wire format after a question.
 
     Return None if they do not fit into a message.
     """
     body: bytes | None
-    if len(starts(qname)) > _MOST_LABELS or any(
-        len(owned.rrset.rdatas) > _MOST_RECORDS or owned.rrset.rdtype == RRSIG
+    if len(label_offsets(qname)) > _MAX_LABELS or any(
+        len(owned.rrset.rdatas) > _MAX_RECORDS or owned.rrset.rdtype == RRSIG
         for section in sections
         for owned in section
     ):
-        body = _long(qname, (owned for section in sections for owned in section))
+        body = _encode_large(qname, (owned for section in sections for owned in section))
     else:
-        body = _usual(qname, sections)
-    if body is None or HEADER + len(qname) + TYPE_AND_CLASS + len(body) > MOST_BYTES:
+        body = _encode_with_dnspython(qname, sections)
+    if body is None or HEADER + len(qname) + TYPE_AND_CLASS + len(body) > MAX_MESSAGE_BYTES:
         return None
     answers, authority, additional = (
         sum(len(owned.rrset.rdatas) for owned in section) for section in sections
@@ -220,7 +220,7 @@ def _sections(
     return (answers, authority, additional), body
 
 
-def _usual(qname: bytes, sections: tuple[tuple[Owned, ...], ...]) -> bytes | None:
+def _encode_with_dnspython(qname: bytes, sections: tuple[tuple[OwnedRRset, ...], ...]) -> bytes | None:
     message = dns.message.QueryMessage(0)
     name, rdtype = name_of(qname), dns.rdatatype.A
     message.question.append(dns.rrset.RRset(name, dns.rdataclass.IN, rdtype))
@@ -228,27 +228,27 @@ def _usual(qname: bytes, sections: tuple[tuple[Owned, ...], ...]) -> bytes | Non
         rrsets.extend(rrset for owned in section for rrset in owned.to_dnspython())
     # Preserve zone order, or the cache would pin one random order for a long time.
     try:
-        wire = message.to_wire(max_size=MOST_BYTES, want_shuffle=False)
+        wire = message.to_wire(max_size=MAX_MESSAGE_BYTES, want_shuffle=False)
     except dns.exception.TooBig:
         return None
     return wire[HEADER + len(qname) + TYPE_AND_CLASS :]
 
 
-def _long(qname: bytes, shown: Iterable[Owned]) -> bytes:
+def _encode_large(qname: bytes, rrsets: Iterable[OwnedRRset]) -> bytes:
     """Encode records, compressing only complete owner names (RFC 1035 4.1.4).
 
     This is enough for any RRset that a zone may contain.
     """
     begin, body = HEADER + len(qname) + TYPE_AND_CLASS, bytearray()
-    places = {qname: HEADER}
-    for owned in shown:
+    offsets = {qname: HEADER}
+    for owned in rrsets:
         records = owned.rrset.records(b"")
-        place = places.get(owned.owner)
-        if place is None:
-            place = begin + len(body)
-            if place <= _LAST_TARGET:
-                places[owned.owner] = place
+        offset = offsets.get(owned.owner)
+        if offset is None:
+            offset = begin + len(body)
+            if offset <= _MAX_POINTER_OFFSET:
+                offsets[owned.owner] = offset
             body += owned.owner + records.pop(0)
-        owner = (0xC000 | place).to_bytes(2, "big") if place <= _LAST_TARGET else owned.owner
+        owner = (0xC000 | offset).to_bytes(2, "big") if offset <= _MAX_POINTER_OFFSET else owned.owner
         body += b"".join([owner + record for record in records])
     return bytes(body)

@@ -20,11 +20,11 @@ from smartgw_dns.resolution import Resolution
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.zone import name_of
 
-SECONDS: Final = 4.0
+FORWARD_TIMEOUT: Final = 4.0
 """Total seconds allowed for one query across all resolvers."""
-_ONE_SECONDS = 1.5
+_PER_RESOLVER_TIMEOUT = 1.5
 _PAYLOAD = 1_232
-AT_ONCE: Final = 100
+MAX_CONCURRENT_QUERIES: Final = 100
 
 
 class Forwarder:
@@ -34,15 +34,15 @@ class Forwarder:
         counts: queries by result: answered, failed, or refused at the concurrency limit.
     """
 
-    def __init__(self, resolvers: Sequence[tuple[str, int]], *, at_once: int = AT_ONCE) -> None:
+    def __init__(self, resolvers: Sequence[tuple[str, int]], *, max_concurrent: int = MAX_CONCURRENT_QUERIES) -> None:
         self.counts = dict.fromkeys(("answered", "failed", "refused"), 0)
-        self._free = at_once
+        self._free_slots = max_concurrent
         self._resolver = dns.asyncresolver.Resolver(configure=False)
         self._resolver.nameservers = [
             dns.nameserver.Do53Nameserver(host, port) for host, port in resolvers
         ]
-        self._resolver.timeout = _ONE_SECONDS
-        self._resolver.lifetime = SECONDS
+        self._resolver.timeout = _PER_RESOLVER_TIMEOUT
+        self._resolver.lifetime = FORWARD_TIMEOUT
         self._resolver.use_edns(0, 0, _PAYLOAD)
 
     async def resolve(self, catalog: Catalog, qname: bytes, rdtype: int) -> dns.message.Message:
@@ -52,10 +52,10 @@ class Forwarder:
         """
         resolution = Resolution(catalog, qname, rdtype)
         while resolution.name is not None:
-            resolution.take(await self.ask(resolution.name, rdtype))
+            resolution.feed(await self.query(resolution.name, rdtype))
         return resolution.message
 
-    async def ask(self, qname: bytes, rdtype: int) -> dns.message.Message:
+    async def query(self, qname: bytes, rdtype: int) -> dns.message.Message:
         """Return the answer of the resolvers, or SERVFAIL.
 
         Args:
@@ -64,22 +64,22 @@ class Forwarder:
                 cached.
         """
         if dns.rdatatype.is_metatype(dns.rdatatype.RdataType.make(rdtype)):
-            return _failed(qname, rdtype, dns.rcode.NOTIMP)
-        if not self._free:
+            return _error_response(qname, rdtype, dns.rcode.NOTIMP)
+        if not self._free_slots:
             self.counts["refused"] += 1
-            return _failed(qname, rdtype)
-        self._free -= 1
+            return _error_response(qname, rdtype)
+        self._free_slots -= 1
         try:
-            found = await self._ask(qname, rdtype)
+            found = await self._query(qname, rdtype)
         finally:
-            self._free += 1
+            self._free_slots += 1
         self.counts["failed" if found is None else "answered"] += 1
-        return _failed(qname, rdtype) if found is None else found
+        return _error_response(qname, rdtype) if found is None else found
 
-    async def _ask(self, qname: bytes, rdtype: int) -> dns.message.Message | None:
+    async def _query(self, qname: bytes, rdtype: int) -> dns.message.Message | None:
         name = name_of(qname)
         try:
-            async with asyncio.timeout(SECONDS + 1.0):
+            async with asyncio.timeout(FORWARD_TIMEOUT + 1.0):
                 answer = await self._resolver.resolve(
                     name,
                     dns.rdatatype.RdataType.make(rdtype),
@@ -97,24 +97,24 @@ class Forwarder:
 def reply(query: bytes, answer: dns.message.Message) -> bytes | None:
     """Return the response to a query from the resolvers' answer, or None for an invalid query."""
     try:
-        asked = dns.message.from_wire(query)
-        made = dns.message.make_response(asked, recursion_available=True)
+        request = dns.message.from_wire(query)
+        response = dns.message.make_response(request, recursion_available=True)
     except (dns.exception.DNSException, ValueError):
         return None
-    made.set_rcode(answer.rcode())
-    made.answer = answer.answer
-    made.authority = answer.authority
+    response.set_rcode(answer.rcode())
+    response.answer = answer.answer
+    response.authority = answer.authority
     try:
-        return made.to_wire(max_size=65_535)
+        return response.to_wire(max_size=65_535)
     except dns.exception.TooBig:
         # The answer only fit without the OPT record for the client.
-        made.answer = []
-        made.authority = []
-        made.flags |= dns.flags.TC
-        return made.to_wire()
+        response.answer = []
+        response.authority = []
+        response.flags |= dns.flags.TC
+        return response.to_wire()
 
 
-def _failed(
+def _error_response(
     qname: bytes, rdtype: int, rcode: dns.rcode.Rcode = dns.rcode.SERVFAIL
 ) -> dns.message.Message:
     code = dns.rdatatype.RdataType.make(rdtype)

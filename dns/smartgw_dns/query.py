@@ -13,7 +13,7 @@ import dns.rcode
 import dns.rdataclass
 import dns.rdatatype
 
-from smartgw_dns.zones.zone import LONGEST, RECORD_HEAD, ROOT, SOA
+from smartgw_dns.zones.zone import MAX_NAME_BYTES, RECORD_HEAD, ROOT, SOA
 
 NOERROR, FORMERR = int(dns.rcode.NOERROR), int(dns.rcode.FORMERR)
 NOTIMP, NOTAUTH = int(dns.rcode.NOTIMP), int(dns.rcode.NOTAUTH)
@@ -21,13 +21,13 @@ BADVERS = int(dns.rcode.BADVERS)
 IN = int(dns.rdataclass.IN)
 HEADER = 12  # octets, RFC 1035 4.1.1
 _ONE_QUESTION = bytes((0, 1, 0, 0, 0, 0))
-_OPT_BEGINS = bytes((0, 0, int(dns.rdatatype.OPT)))
+_OPT_PREFIX = bytes((0, 0, int(dns.rdatatype.OPT)))
 OPT_BYTES = 11  # of an OPT record without options, RFC 6891 6.1.2
 TYPE_AND_CLASS = 4  # bytes of a question after its name
 AXFR, IXFR = int(dns.rdatatype.AXFR), int(dns.rdatatype.IXFR)
 _SOA_NUMBERS = 20  # octets at the end of an SOA, which begin with the serial
 # Upper bounds for a legitimate query, including padding, a cookie and a signature.
-_MOST_OCTETS, _MOST_RECORDS = 1_232, 8
+_MAX_QUERY_BYTES, _MAX_QUERY_RECORDS = 1_232, 8
 _COUNTS = struct.Struct("!4H")
 _TYPE_AND_CLASS = struct.Struct("!HH")  # of a question; code and length of an option
 _ANSWER, _AUTHORITY = 1, 2  # sections of a message
@@ -102,10 +102,10 @@ def read(packet: bytes) -> Query | None:
 
     Return None if the packet must be ignored because it is a response or has an incomplete header.
     """
-    return plain(packet) or other(packet)
+    return parse_simple(packet) or parse_general(packet)
 
 
-def plain(packet: bytes) -> Query | None:
+def parse_simple(packet: bytes) -> Query | None:
     """Parse a common query on the fast path. Return None for any other packet."""
     size = len(packet)
     if size < HEADER + 5 or packet[2] & 0xFE or packet[4:10] != _ONE_QUESTION:
@@ -116,7 +116,7 @@ def plain(packet: bytes) -> Query | None:
         if length > 63 or at + 5 > size:
             return None
     at += 1
-    if at - HEADER > LONGEST:
+    if at - HEADER > MAX_NAME_BYTES:
         return None
     edns = None
     additional = packet[10:12]
@@ -142,7 +142,7 @@ def _plain_opt(packet: bytes, at: int) -> Edns | None:
     None.
     """
     options = at + OPT_BYTES
-    if packet[at : at + 3] != _OPT_BEGINS or len(packet) < options:
+    if packet[at : at + 3] != _OPT_PREFIX or len(packet) < options:
         return None
     length = packet[at + 9] << 8 | packet[at + 10]
     if packet[at + 6] or options + length != len(packet):
@@ -150,30 +150,30 @@ def _plain_opt(packet: bytes, at: int) -> Edns | None:
     cookie = b""
     if length:
         cookie = packet[options + 4 :]
-        told = packet[options + 2] << 8 | packet[options + 3] if length >= 4 else -1
-        if packet[options : options + 2] != _COOKIE or told != len(cookie) or not _fits(cookie):
+        option_length = packet[options + 2] << 8 | packet[options + 3] if length >= 4 else -1
+        if packet[options : options + 2] != _COOKIE or option_length != len(cookie) or not _is_valid_cookie_length(cookie):
             return None
     head = _opt_head(packet, at)
     return None if head is None else Edns(head.payload, head.dnssec_ok, cookie)
 
 
-def _fits(cookie: bytes) -> bool:
+def _is_valid_cookie_length(cookie: bytes) -> bool:
     """Return whether a cookie has a valid length (RFC 7873 4)."""
     return len(cookie) == 8 or 16 <= len(cookie) <= 40
 
 
-def other(packet: bytes) -> Query | None:
+def parse_general(packet: bytes) -> Query | None:
     """Parse a packet that the fast path cannot handle. Return None if it must be ignored.
 
     Records that have no meaning in a query are skipped.
     """
     if len(packet) < HEADER or packet[2] & 0x80:
         return None
-    sent = packet[2] << 8 | packet[3]
-    flags = sent & (_OPCODE | _RD)
-    error = NOTIMP if sent & _OPCODE else NOERROR
+    header_flags = packet[2] << 8 | packet[3]
+    flags = header_flags & (_OPCODE | _RD)
+    error = NOTIMP if header_flags & _OPCODE else NOERROR
     counts = _COUNTS.unpack_from(packet, 4)
-    if len(packet) > _MOST_OCTETS or sum(counts) > _MOST_RECORDS:
+    if len(packet) > _MAX_QUERY_BYTES or sum(counts) > _MAX_QUERY_RECORDS:
         return Query(
             ident=packet[:2],
             flags=flags,
@@ -183,29 +183,29 @@ def other(packet: bytes) -> Query | None:
             edns=None,
             error=error or FORMERR,
         )
-    found = _Found()
+    parsed = _ParsedPacket()
     try:
-        _read(packet, counts, found)
-        faulty = False
-    except (_Fault, IndexError, struct.error):
-        faulty = True
-    error = error or found.error
+        _read(packet, counts, parsed)
+        malformed = False
+    except (_MalformedPacket, IndexError, struct.error):
+        malformed = True
+    error = error or parsed.error
     tsig = b""
-    if not faulty and found.tsig:
-        error, tsig = error or NOTAUTH, found.tsig
-    qname, qtype, qclass = found.question if found.questions == 1 else _NO_QUESTION
-    edns = found.edns
-    if faulty and edns is None:
+    if not malformed and parsed.tsig:
+        error, tsig = error or NOTAUTH, parsed.tsig
+    qname, qtype, qclass = parsed.question if parsed.questions == 1 else _NO_QUESTION
+    edns = parsed.edns
+    if malformed and edns is None:
         edns = _opt_head(packet, HEADER + len(qname) + TYPE_AND_CLASS)
     if error != NOTIMP and (
-        faulty
+        malformed
         or counts[_ANSWER]
         or (counts[_AUTHORITY] and qtype != IXFR)
         # A query without a question can only request a cookie (RFC 7873 5.4).
         or (not qname and (counts[0] or edns is None or not edns.cookie))
     ):
         error, tsig = FORMERR, b""
-    signed = found.signature if error == NOTAUTH else None
+    signed = parsed.signature if error == NOTAUTH else None
     return Query(
         ident=packet[:2],
         flags=flags,
@@ -216,16 +216,16 @@ def other(packet: bytes) -> Query | None:
         error=error,
         tsig=tsig,
         signature=signed,
-        serial=found.serial,
+        serial=parsed.serial,
     )
 
 
-class _Fault(Exception):
+class _MalformedPacket(Exception):
     """The packet is malformed."""
 
 
 @dataclass(slots=True)
-class _Found:
+class _ParsedPacket:
     """The parsed parts of a packet."""
 
     question: tuple[bytes, int, int] = _NO_QUESTION
@@ -237,37 +237,37 @@ class _Found:
     serial: int | None = None
 
 
-def _read(packet: bytes, counts: tuple[int, ...], found: _Found) -> None:
-    """Parse a packet. Raises _Fault, IndexError or struct.error if it is malformed."""
+def _read(packet: bytes, counts: tuple[int, ...], parsed: _ParsedPacket) -> None:
+    """Parse a packet. Raises _MalformedPacket, IndexError or struct.error if it is malformed."""
     at = HEADER
     for _ in range(counts[0]):
         qname, at = _name(packet, at)
         qtype, qclass = _TYPE_AND_CLASS.unpack_from(packet, at)
         at += TYPE_AND_CLASS
-        found.question = qname, qtype, qclass
-        found.questions += 1
+        parsed.question = qname, qtype, qclass
+        parsed.questions += 1
     last = sum(counts[1:]) - 1
     for number in range(last + 1):
-        owner, begin = at, _behind(packet, at)
+        owner, begin = at, _skip_name(packet, at)
         rdtype, rdclass, _, size = RECORD_HEAD.unpack_from(packet, begin)
         at = begin + RECORD_HEAD.size + size
         if at > len(packet):
-            raise _Fault
+            raise _MalformedPacket
         additional = number >= counts[_ANSWER] + counts[_AUTHORITY]
         if rdtype == _OPT:
-            if not additional or found.edns is not None:
-                raise _Fault
-            _read_opt(packet, owner, at, found)
+            if not additional or parsed.edns is not None:
+                raise _MalformedPacket
+            _read_opt(packet, owner, at, parsed)
         elif rdtype == _TSIG:
             if not additional or number != last or rdclass != _ANY_CLASS:
-                raise _Fault
+                raise _MalformedPacket
             key_name = _name(packet, owner)[0]
-            found.tsig = _unknown_key(key_name, packet, begin, at)
-            found.signature = QuerySignature(key_name.lower(), owner, at - size)
+            parsed.tsig = _unknown_key(key_name, packet, begin, at)
+            parsed.signature = QuerySignature(key_name.lower(), owner, at - size)
         elif rdtype == SOA and not additional and size > _SOA_NUMBERS:
-            found.serial = int.from_bytes(packet[at - _SOA_NUMBERS :][:4], "big")
+            parsed.serial = int.from_bytes(packet[at - _SOA_NUMBERS :][:4], "big")
     if at != len(packet):
-        raise _Fault
+        raise _MalformedPacket
 
 
 def _name(packet: bytes, at: int) -> tuple[bytes, int]:
@@ -279,38 +279,38 @@ def _name(packet: bytes, at: int) -> tuple[bytes, int]:
     end = size = 0
     while length := packet[at]:
         if length >= 0xC0:
-            to = (length & 0x3F) << 8 | packet[at + 1]
+            target = (length & 0x3F) << 8 | packet[at + 1]
             end = end or at + 2
-            if to >= at or to < HEADER:
-                raise _Fault
-            at = to
+            if target >= at or target < HEADER:
+                raise _MalformedPacket
+            at = target
             continue
         size += length + 1
-        if length > 63 or size >= LONGEST:
-            raise _Fault
+        if length > 63 or size >= MAX_NAME_BYTES:
+            raise _MalformedPacket
         labels.append(packet[at : at + length + 1])
         at += length + 1
     return b"".join(labels) + ROOT, end or at + 1
 
 
-def _behind(packet: bytes, at: int) -> int:
+def _skip_name(packet: bytes, at: int) -> int:
     """Return the offset after a name, without following its pointers."""
     while length := packet[at]:
         if length >= 0xC0:
             return at + 2
         if length > 63:
-            raise _Fault
+            raise _MalformedPacket
         at += length + 1
     return at + 1
 
 
-def _read_opt(packet: bytes, at: int, end: int, found: _Found) -> None:
+def _read_opt(packet: bytes, at: int, end: int, parsed: _ParsedPacket) -> None:
     """Parse an OPT record (RFC 6891 6.1). Only the cookie option has an effect."""
-    edns = found.edns = _opt_head(packet, at)
+    edns = parsed.edns = _opt_head(packet, at)
     if edns is None:
-        raise _Fault
+        raise _MalformedPacket
     if packet[at + 6]:
-        found.error = BADVERS
+        parsed.error = BADVERS
         return
     at += OPT_BYTES
     cookie = b""
@@ -318,15 +318,15 @@ def _read_opt(packet: bytes, at: int, end: int, found: _Found) -> None:
         code, size = _TYPE_AND_CLASS.unpack_from(packet, at)
         begin, at = at + _TYPE_AND_CLASS.size, at + _TYPE_AND_CLASS.size + size
         if at > end:
-            raise _Fault
+            raise _MalformedPacket
         if code == _SUBNET_CODE and not _is_subnet(packet[begin:at]):
-            raise _Fault
+            raise _MalformedPacket
         if code == _COOKIE_CODE and not cookie:
             cookie = packet[begin:at]
-            if not _fits(cookie):
-                found.error = FORMERR
+            if not _is_valid_cookie_length(cookie):
+                parsed.error = FORMERR
                 return
-    found.edns = Edns(edns.payload, edns.dnssec_ok, cookie)
+    parsed.edns = Edns(edns.payload, edns.dnssec_ok, cookie)
 
 
 def _is_subnet(option: bytes) -> bool:
@@ -340,7 +340,7 @@ def _opt_head(packet: bytes, at: int) -> Edns | None:
 
     Its sender supports EDNS, so the response uses it too (RFC 6891 7).
     """
-    if packet[at : at + 3] != _OPT_BEGINS or len(packet) < at + OPT_BYTES:
+    if packet[at : at + 3] != _OPT_PREFIX or len(packet) < at + OPT_BYTES:
         return None
     return Edns(packet[at + 3] << 8 | packet[at + 4], bool(packet[at + 7] & 0x80))
 
@@ -352,6 +352,6 @@ def _unknown_key(owner: bytes, packet: bytes, begin: int, end: int) -> bytes:
     at += 2 + int.from_bytes(packet[at : at + 2], "big")
     ident, at = packet[at : at + 2], at + 4
     if at + 2 + int.from_bytes(packet[at : at + 2], "big") != end:
-        raise _Fault
+        raise _MalformedPacket
     rdata = algorithm + signed + b"\0\0" + ident + _BADKEY + b"\0\0"
     return owner + packet[begin : begin + 8] + len(rdata).to_bytes(2, "big") + rdata

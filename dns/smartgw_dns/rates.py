@@ -21,10 +21,10 @@ class RateVerdict(Enum):
 _ANSWER, _TRUNCATED, _NOTHING = RateVerdict.ANSWER, RateVerdict.TRUNCATED, RateVerdict.NOTHING
 _IPV4_MAPPED = inet_pton(AF_INET6, "::ffff:0:0")[:12]
 # Maximum (network, answer group) pairs tracked per second; the counters reset at this limit.
-_MOST_KEPT = 200_000
+_MAX_COUNTERS = 200_000
 
 
-class Rates:
+class ResponseRateLimiter:
     """Limits DNS responses per client network and answer group.
 
     `rate` is the limit per second, or 0 for no limit.
@@ -36,7 +36,7 @@ class Rates:
         self._second = 0
         self._counts: dict[tuple[bytes, Hashable], int] = {}
 
-    def judge(self, address: str, account: Hashable, now: float) -> RateVerdict:
+    def check(self, address: str, account: Hashable, now: float) -> RateVerdict:
         """Return what may be sent to an address.
 
         Args:
@@ -48,7 +48,7 @@ class Rates:
             return _ANSWER
         second = int(now)
         counts = self._counts
-        if second != self._second or len(counts) >= _MOST_KEPT:
+        if second != self._second or len(counts) >= _MAX_COUNTERS:
             self._second = second
             counts.clear()
         key = (network(address), account)

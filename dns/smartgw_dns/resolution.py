@@ -13,8 +13,8 @@ import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
-from smartgw_dns.zones.catalog import DS, MOST_STEPS, Catalog, Owned
-from smartgw_dns.zones.zone import CNAME, DNAME, SOA, Fit, name_of, wire_of
+from smartgw_dns.zones.catalog import DS, MAX_ALIAS_STEPS, Catalog, OwnedRRset
+from smartgw_dns.zones.zone import CNAME, DNAME, SOA, MatchKind, name_of, wire_of
 
 _Rrsets = list[dns.rrset.RRset]
 
@@ -34,87 +34,87 @@ class Resolution:
         self.message = dns.message.make_response(dns.message.make_query(name_of(qname), code))
         self._seen = {qname.lower()}
 
-    def take(self, told: dns.message.Message) -> None:
+    def feed(self, received: dns.message.Message) -> None:
         """Process the resolvers' answer for `name`."""
         assert self.name is not None
         name, self.name = name_of(self.name), None
-        made = self.message
+        response = self.message
         if len(self._seen) == 1:
-            made.flags |= told.flags & dns.flags.AD
+            response.flags |= received.flags & dns.flags.AD
         while True:
-            found = [rrset for rrset in told.answer if rrset.name == name]
-            ends = [rrset for rrset in found if rrset.rdtype == self._rdtype]
+            found = [rrset for rrset in received.answer if rrset.name == name]
+            final_rrsets = [rrset for rrset in found if rrset.rdtype == self._rdtype]
             alias = next((rrset for rrset in found if rrset.rdtype == CNAME), None)
-            if ends or alias is None:
-                made.answer += ends
-                made.set_rcode(told.rcode())
-                if not ends:
-                    made.authority = self._negative(told.authority, name)
+            if final_rrsets or alias is None:
+                response.answer += final_rrsets
+                response.set_rcode(received.rcode())
+                if not final_rrsets:
+                    response.authority = self._negative_soa(received.authority, name)
                 return
-            made.answer += self._redirections(told.answer, name)
-            made.answer.append(alias)
+            response.answer += self._dname_records(received.answer, name)
+            response.answer.append(alias)
             name = alias[0].target
             if not self._is_new(name):
                 return
-            if self._is_ours(name):
-                self._go_on_here(name)
+            if self._is_local(name):
+                self._continue_locally(name)
                 return
 
-    def _go_on_here(self, name: dns.name.Name) -> None:
+    def _continue_locally(self, name: dns.name.Name) -> None:
         """Continue an alias chain in the gateway's zones. The chain may leave them again."""
-        made = self.message
-        made.flags &= ~dns.flags.AD
+        response = self.message
+        response.flags &= ~dns.flags.AD
         found = self._catalog.lookup_wire(wire_of(name), self._rdtype)
-        made.answer += _as_dnspython(found.answer)
+        response.answer += _as_dnspython(found.answer)
         last = found.answer[-1].rrset if found.answer else None
         if last is not None and last.rdtype == CNAME != self._rdtype:
             target = name_of(last.rdatas[0])
-            if not self._is_ours(target):
+            if not self._is_local(target):
                 if self._is_new(target):
                     self.name = last.rdatas[0]
                 return
-        made.set_rcode(dns.rcode.Rcode.make(found.rcode))
-        made.authority = _as_dnspython(found.authority)
+        response.set_rcode(dns.rcode.Rcode.make(found.rcode))
+        response.authority = _as_dnspython(found.authority)
 
     def _is_new(self, name: dns.name.Name) -> bool:
         """Return whether an alias can be followed without a loop or an overlong chain."""
         key = wire_of(name).lower()
-        if key in self._seen or len(self._seen) > MOST_STEPS:
+        if key in self._seen or len(self._seen) > MAX_ALIAS_STEPS:
             return False
         self._seen.add(key)
         return True
 
-    def _is_ours(self, name: dns.name.Name) -> bool:
+    def _is_local(self, name: dns.name.Name) -> bool:
         """Return whether a name is in the gateway's zones and is not delegated."""
         key = wire_of(name).lower()
         zone = self._catalog.find(key, self._rdtype)
         if zone is None or not zone.known:
             return zone is not None
-        place = zone.place(key)
-        return place.fit is not Fit.CUT or (self._rdtype == DS and place.key == key)
+        match = zone.match(key)
+        return match.fit is not MatchKind.CUT or (self._rdtype == DS and match.key == key)
 
-    def _redirections(self, told: Sequence[dns.rrset.RRset], name: dns.name.Name) -> _Rrsets:
+    def _dname_records(self, received: Sequence[dns.rrset.RRset], name: dns.name.Name) -> _Rrsets:
         """Return the DNAME records that caused an alias (RFC 6672 3.1)."""
         return [
             rrset
-            for rrset in told
+            for rrset in received
             if rrset.rdtype == DNAME
             and name != rrset.name
             and name.is_subdomain(rrset.name)
-            and not self._is_ours(rrset.name)
+            and not self._is_local(rrset.name)
             and rrset not in self.message.answer
         ]
 
-    def _negative(self, told: Sequence[dns.rrset.RRset], name: dns.name.Name) -> _Rrsets:
+    def _negative_soa(self, received: Sequence[dns.rrset.RRset], name: dns.name.Name) -> _Rrsets:
         """Return the SOA that limits the caching of a negative answer (RFC 2308 5)."""
         return [
             rrset
-            for rrset in told
+            for rrset in received
             if rrset.rdtype == SOA
             and name.is_subdomain(rrset.name)
-            and not self._is_ours(rrset.name)
+            and not self._is_local(rrset.name)
         ]
 
 
-def _as_dnspython(section: Sequence[Owned]) -> _Rrsets:
+def _as_dnspython(section: Sequence[OwnedRRset]) -> _Rrsets:
     return [rrset for owned in section for rrset in owned.to_dnspython()]

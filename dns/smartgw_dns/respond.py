@@ -13,24 +13,24 @@ import dns.flags
 import dns.message
 import dns.rcode
 
-from smartgw_dns.cookies import CLIENT_BYTES, SERVER_BYTES, is_ours, server_cookie
+from smartgw_dns.cookies import CLIENT_BYTES, SERVER_BYTES, is_valid_cookie, server_cookie
 from smartgw_dns.dnssec.proofs import GapProofs
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.encoded_answer import (
-    MOST_BYTES,
+    MAX_MESSAGE_BYTES,
     EncodedAnswer,
     OpenGap,
     account_of,
     write,
-    write_for,
+    encode_for_name,
 )
-from smartgw_dns.query import HEADER, IN, OPT_BYTES, TYPE_AND_CLASS, Edns, Query, other, plain
-from smartgw_dns.rates import Rates, RateVerdict
+from smartgw_dns.query import HEADER, IN, OPT_BYTES, TYPE_AND_CLASS, Edns, Query, parse_general, parse_simple
+from smartgw_dns.rates import ResponseRateLimiter, RateVerdict
 from smartgw_dns.zones.catalog import (
     ANY,
     DS,
     NOERROR,
-    NOT_ASKED,
+    META_TYPES,
     OFF_ZONE,
     UNKNOWN,
     Answer,
@@ -42,7 +42,7 @@ from smartgw_dns.zones.zone import (
     RRSIG,
     BytesMap,
     Entry,
-    Fit,
+    MatchKind,
     Match,
     Zone,
     label_rank,
@@ -57,17 +57,17 @@ LATER = b""
 """Returned instead of a response when the time budget is exhausted and the query must wait."""
 # Queries that miss the fast path take ten times as long to parse, so they are limited to half of
 # the available time.
-_SLICE, _MOST_SPENT, _FOR_SECONDARIES = 0.2, 0.1, 0.02
-_MOST_KEPT = 32_768
-_MOST_FAMILIES = 8_192
-_MOST_KEPT_BYTES = 32 << 20
+_BUDGET_WINDOW, _SLOW_PATH_BUDGET, _SECONDARY_EXTRA_BUDGET = 0.2, 0.1, 0.02
+_MAX_CACHE_ENTRIES = 32_768
+_MAX_FAMILIES = 8_192
+_MAX_CACHE_BYTES = 32 << 20
 _QR, _TC = int(dns.flags.QR), int(dns.flags.TC)
 _ANSWER = RateVerdict.ANSWER
 _REFUSED = write(OFF_ZONE, b"\0", "refused")
-_NOT_OURS = write(OFF_ZONE, b"\0", "not ours")
+_NOT_AUTHORITATIVE = write(OFF_ZONE, b"\0", "not ours")
 _UNKNOWN = write(UNKNOWN, b"\0", "unknown")
-_CUT = write(Answer(NOERROR, authoritative=True), b"\0", "cut")
-_Known = tuple[bytes, bytes, int, Fit, int, bool]
+_TRUNCATED_ANSWER = write(Answer(NOERROR, authoritative=True), b"\0", "cut")
+_CacheKey = tuple[bytes, bytes, int, MatchKind, int, bool]
 """The cache key of an encoded answer: zone, entry, type, match kind, name length and DO bit. The
 zone is included because its apex is also a name in the parent zone, which answers for its DS.
 """
@@ -81,7 +81,7 @@ class SignedQueries(Protocol):
     addresses: frozenset[str]
 
     def respond(
-        self, packet: bytes, query: Query, address: str, most: int, *, tcp: bool
+        self, packet: bytes, query: Query, address: str, max_bytes: int, *, tcp: bool
     ) -> bytes | Transfer | None:
         """Return a size-limited response, a zone transfer, or None for an unknown key."""
 
@@ -126,12 +126,12 @@ class _Family:
 
 
 @dataclass(frozen=True, slots=True)
-class _Sought:
+class _CacheMiss:
     """A cache miss: the matched entry, the cache key and the rate limiting group."""
 
     zone: Zone
     place: Match
-    known: _Known
+    known: _CacheKey
     account: object
 
 
@@ -149,7 +149,7 @@ class Responder:
     """
 
     def __init__(self, secret: bytes, rate: int, wall: Callable[[], float]) -> None:
-        self.rates = Rates(rate)
+        self.rates = ResponseRateLimiter(rate)
         self.signed: SignedQueries | None = None
         self._secret = secret
         self._wall = wall
@@ -158,11 +158,11 @@ class Responder:
         # without its id, by the packet without its id and first label, and by the matched entry.
         self._packets: dict[bytes, tuple[bytes, object]] = {}
         self._families: dict[bytes, _Family] = {}
-        self._written: dict[_Known, EncodedAnswer] = {}
-        self._written_bytes = 0
+        self._encoded: dict[_CacheKey, EncodedAnswer] = {}
+        self._encoded_bytes = 0
         self._gaps = GapProofs()
         self._seen: set[int] = set()
-        self.odd = self.unread = 0
+        self.slow_packets = self.unread = 0
         self._slice = 0
         self._spent = 0.0
 
@@ -173,24 +173,24 @@ class Responder:
 
     @catalog.setter
     def catalog(self, catalog: Catalog) -> None:
-        self._gaps.follow(self._catalog, catalog)
+        self._gaps.update(self._catalog, catalog)
         self._catalog = catalog
         self._packets.clear()
         self._families.clear()
-        self._forget_written()
+        self._clear_encoded()
         self._seen.clear()
 
     def udp(self, packet: bytes, address: str) -> bytes | None:
         """Return the response to a UDP packet, or None."""
-        asked = packet[2:]
-        known = self._packets.get(asked)
-        if known is None:
-            known = self._by_family(packet)
-            if known is None:
+        packet_key = packet[2:]
+        cached = self._packets.get(packet_key)
+        if cached is None:
+            cached = self._by_family(packet)
+            if cached is None:
                 return self._datagram(packet, address, verdict=None)
-            self._keep(asked, known)
-        body, account = known
-        verdict = self.rates.judge(address, account, self._wall())
+            self._cache_packet(packet_key, cached)
+        body, account = cached
+        verdict = self.rates.check(address, account, self._wall())
         if verdict is _ANSWER:
             return packet[:2] + body
         return self._datagram(packet, address, verdict)
@@ -216,17 +216,17 @@ class Responder:
         question = packet[HEADER : end + TYPE_AND_CLASS]
         if (splice := family.splice) is not None:
             gap = splice.gap
-            proof = self._gaps.kept(gap.zone, splice.above + label_rank(key[1 : key[0] + 1]))
+            proof = self._gaps.cached(gap.zone, splice.above + label_rank(key[1 : key[0] + 1]))
             if proof is None:
                 return None
             if not proof.startswith(gap.present):
-                whole = b"".join((splice.head, question, splice.body, proof, splice.opt))
-                return (whole, family.account) if len(proof) <= splice.room else None
+                response = b"".join((splice.head, question, splice.body, proof, splice.opt))
+                return (response, family.account) if len(proof) <= splice.room else None
         return family.head + question + family.rest, family.account
 
     def _datagram(self, packet: bytes, address: str, verdict: RateVerdict | None) -> bytes | None:
-        query = plain(packet)
-        may_keep = query is not None and (query.edns is None or not query.edns.cookie)
+        query = parse_simple(packet)
+        cacheable = query is not None and (query.edns is None or not query.edns.cookie)
         if query is None:
             if not self._has_time(address, tcp=False):
                 self.unread += 1
@@ -235,40 +235,40 @@ class Responder:
         if query is None:
             return None
         edns = query.edns
-        verified = edns is not None and self._is_ours(edns.cookie, address)
-        found = self._seek(query)
+        verified = edns is not None and self._has_valid_cookie(edns.cookie, address)
+        found = self._find_cached(query)
         account = query.qname.lower() if found is None else found.account
         if verified:
             verdict = _ANSWER
         elif verdict is None:
-            verdict = self.rates.judge(address, account, self._wall())
+            verdict = self.rates.check(address, account, self._wall())
         if verdict is RateVerdict.NOTHING:
             return None
-        if not isinstance(found, _Sought):
-            written = found
+        if not isinstance(found, _CacheMiss):
+            encoded = found
         else:
             # Skip encoding an answer that will not be sent, because it takes dnspython 300 us.
-            written = self._write(found, query) if verdict is _ANSWER else _CUT
-        most = _PLAIN_PAYLOAD
+            encoded = self._encode(found, query) if verdict is _ANSWER else _TRUNCATED_ANSWER
+        max_bytes = _PLAIN_PAYLOAD
         if edns is not None:
-            most = min(max(edns.payload, _PLAIN_PAYLOAD), PAYLOAD)
+            max_bytes = min(max(edns.payload, _PLAIN_PAYLOAD), PAYLOAD)
         if query.qtype == ANY and not verified:
             # Prevent amplification: the response must not be larger than the query.
-            most = len(packet)
+            max_bytes = len(packet)
         if query.signature is not None:
-            room = most if verdict is _ANSWER else 0
+            room = max_bytes if verdict is _ANSWER else 0
             signed = self._verify(packet, query, address, room, tcp=False)
             if isinstance(signed, bytes):
                 return signed
-        if verdict is not _ANSWER or written is None:
-            return self.message(query, written, address, most, cut=True)
-        whole = self.message(query, self._closed(written, query), address, most)
-        if may_keep:
-            if written.zone is None:
-                self._keep(packet[2:], (whole[2:], account))
+        if verdict is not _ANSWER or encoded is None:
+            return self.message(query, encoded, address, max_bytes, truncate=True)
+        response = self.message(query, self._with_proof(encoded, query), address, max_bytes)
+        if cacheable:
+            if encoded.zone is None:
+                self._cache_packet(packet[2:], (response[2:], account))
             else:
-                self._keep_family(packet, query, written, written.zone, most)
-        return whole
+                self._cache_family(packet, query, encoded, encoded.zone, max_bytes)
+        return response
 
     def tcp(
         self, packet: bytes, address: str, begin: Callable[[Transfer], None] | None = None
@@ -277,7 +277,7 @@ class Responder:
 
         A zone transfer is passed to `begin` instead, and the result is LATER.
         """
-        query = plain(packet)
+        query = parse_simple(packet)
         if query is None:
             if not self._has_time(address, tcp=True):
                 return LATER
@@ -285,7 +285,7 @@ class Responder:
         if query is None:
             return None
         if query.signature is not None and begin is not None:
-            signed = self._verify(packet, query, address, MOST_BYTES, tcp=True)
+            signed = self._verify(packet, query, address, MAX_MESSAGE_BYTES, tcp=True)
             if isinstance(signed, bytes):
                 return signed
             if signed is not None:
@@ -293,9 +293,9 @@ class Responder:
                 return LATER
         return self.answer(query, address)
 
-    def answer(self, query: Query, address: str, most: int = MOST_BYTES) -> bytes:
+    def answer(self, query: Query, address: str, max_bytes: int = MAX_MESSAGE_BYTES) -> bytes:
         """Return the response to a parsed query, limited to `max_bytes`."""
-        return self.message(query, self._look(query), address, most)
+        return self.message(query, self._lookup(query), address, max_bytes)
 
     def is_secondary(self, address: str) -> bool:
         """Return whether this address belongs to a configured secondary."""
@@ -303,54 +303,54 @@ class Responder:
 
     # ---- Caching ----
 
-    def _keep(self, asked: bytes, answer: tuple[bytes, object]) -> None:
+    def _cache_packet(self, packet_key: bytes, answer: tuple[bytes, object]) -> None:
         """Cache an answer on its second use, because most queries occur only once."""
-        digest = hash(asked)
+        digest = hash(packet_key)
         if digest not in self._seen:
-            if len(self._seen) >= _MOST_KEPT:
+            if len(self._seen) >= _MAX_CACHE_ENTRIES:
                 self._seen.clear()
             self._seen.add(digest)
             return
-        if len(self._packets) >= _MOST_KEPT:
+        if len(self._packets) >= _MAX_CACHE_ENTRIES:
             self._packets.clear()
-        self._packets[asked] = answer
+        self._packets[packet_key] = answer
 
-    def _keep_family(
-        self, packet: bytes, query: Query, written: EncodedAnswer, zone: Zone, most: int
+    def _cache_family(
+        self, packet: bytes, query: Query, encoded: EncodedAnswer, zone: Zone, max_bytes: int
     ) -> None:
         key = query.qname.lower()
         end = HEADER + len(key)
-        asked = _family_key(packet, key, end)
-        if asked in self._families:
+        packet_key = _family_key(packet, key, end)
+        if packet_key in self._families:
             return
-        if len(self._families) >= _MOST_FAMILIES:
+        if len(self._families) >= _MAX_FAMILIES:
             self._families.clear()
-        whole = self.message(query, written, "", most)  # without a cookie, any address will do
-        head, rest, splice = whole[2:HEADER], whole[end + TYPE_AND_CLASS :], None
-        if (gap := written.gap) is not None and not int.from_bytes(head[:2]) & _TC:
-            counted = head[:6] + (written.counts[1] + gap.records).to_bytes(2) + head[8:]
-            body, opt = written.body, rest[len(written.body) :]
+        response = self.message(query, encoded, "", max_bytes)  # without a cookie, any address will do
+        head, rest, splice = response[2:HEADER], response[end + TYPE_AND_CLASS :], None
+        if (gap := encoded.gap) is not None and not int.from_bytes(head[:2]) & _TC:
+            counted = head[:6] + (encoded.counts[1] + gap.records).to_bytes(2) + head[8:]
+            body, opt = encoded.body, rest[len(encoded.body) :]
             splice = _Splice(
                 gap,
                 above=rank(parent(key)),
                 head=counted,
                 body=body,
                 opt=opt,
-                room=most - len(whole),
+                room=max_bytes - len(response),
             )
-        self._families[asked] = _Family(
-            head, rest, written.account, zone.entries, self._catalog.zones, splice
+        self._families[packet_key] = _Family(
+            head, rest, encoded.account, zone.entries, self._catalog.zones, splice
         )
 
-    def _keep_written(self, known: _Known, written: EncodedAnswer) -> None:
-        self._written_bytes += len(written.body) + len(written.short_body)
-        if len(self._written) >= _MOST_KEPT or self._written_bytes > _MOST_KEPT_BYTES:
-            self._forget_written()
-        self._written[known] = written
+    def _cache_encoded(self, cache_key: _CacheKey, encoded: EncodedAnswer) -> None:
+        self._encoded_bytes += len(encoded.body) + len(encoded.short_body)
+        if len(self._encoded) >= _MAX_CACHE_ENTRIES or self._encoded_bytes > _MAX_CACHE_BYTES:
+            self._clear_encoded()
+        self._encoded[cache_key] = encoded
 
-    def _forget_written(self) -> None:
-        self._written.clear()
-        self._written_bytes = 0
+    def _clear_encoded(self) -> None:
+        self._encoded.clear()
+        self._encoded_bytes = 0
 
     # ---- Query processing ----
 
@@ -360,54 +360,54 @@ class Responder:
         Secondaries get a larger budget, so that a flood cannot lock them out. It is still limited
         over UDP, where their address can be spoofed.
         """
-        now = int(self._wall() / _SLICE)
+        now = int(self._wall() / _BUDGET_WINDOW)
         if now != self._slice:
             self._slice = now
             self._spent = 0.0
         if self.is_secondary(address):
-            return tcp or self._spent < _MOST_SPENT + _FOR_SECONDARIES
-        return self._spent < _MOST_SPENT
+            return tcp or self._spent < _SLOW_PATH_BUDGET + _SECONDARY_EXTRA_BUDGET
+        return self._spent < _SLOW_PATH_BUDGET
 
     def _read(self, packet: bytes) -> Query | None:
-        began = self._wall()
-        self.odd += 1
-        query = other(packet)
-        self._spent += self._wall() - began
+        started = self._wall()
+        self.slow_packets += 1
+        query = parse_general(packet)
+        self._spent += self._wall() - started
         return query
 
     def _verify(
-        self, packet: bytes, query: Query, address: str, most: int, *, tcp: bool
+        self, packet: bytes, query: Query, address: str, max_bytes: int, *, tcp: bool
     ) -> bytes | Transfer | None:
         """Answer a signed query. Rejections use up budget, because anyone can name a key."""
         if self.signed is None:
             return None
-        began = self._wall()
-        found = self.signed.respond(packet, query, address, most, tcp=tcp)
+        started = self._wall()
+        found = self.signed.respond(packet, query, address, max_bytes, tcp=tcp)
         if isinstance(found, bytes) and found[3] & 0xF:
-            self._spent += self._wall() - began
+            self._spent += self._wall() - started
         return found
 
-    def _is_ours(self, cookie: bytes, address: str) -> bool:
-        return len(cookie) > CLIENT_BYTES and is_ours(
+    def _has_valid_cookie(self, cookie: bytes, address: str) -> bool:
+        return len(cookie) > CLIENT_BYTES and is_valid_cookie(
             self._secret, cookie, address.encode(), int(self._wall())
         )
 
-    def _look(self, query: Query) -> EncodedAnswer | None:
+    def _lookup(self, query: Query) -> EncodedAnswer | None:
         """Return the answer to a question, or None if there is nothing to look up."""
-        found = self._seek(query)
-        written = self._write(found, query) if isinstance(found, _Sought) else found
-        return written and self._closed(written, query)
+        found = self._find_cached(query)
+        encoded = self._encode(found, query) if isinstance(found, _CacheMiss) else found
+        return encoded and self._with_proof(encoded, query)
 
-    def _closed(self, written: EncodedAnswer, query: Query) -> EncodedAnswer:
+    def _with_proof(self, encoded: EncodedAnswer, query: Query) -> EncodedAnswer:
         """Add the NSEC proof for the queried name, if the answer needs one."""
-        if written.gap is None:
-            return written
-        zone, key = written.gap.zone, query.qname.lower()
-        proof = self._gaps.kept(zone, rank(key))
-        self.odd += proof is None
-        return written.closed(proof or self._gaps.make(zone, key))
+        if encoded.gap is None:
+            return encoded
+        zone, key = encoded.gap.zone, query.qname.lower()
+        proof = self._gaps.cached(zone, rank(key))
+        self.slow_packets += proof is None
+        return encoded.with_proof(proof or self._gaps.build(zone, key))
 
-    def _seek(self, query: Query) -> EncodedAnswer | _Sought | None:
+    def _find_cached(self, query: Query) -> EncodedAnswer | _CacheMiss | None:
         """Return the cached answer to a query, or the information needed to build it.
 
         Return None if there is nothing to look up.
@@ -415,73 +415,73 @@ class Responder:
         qname, qtype = query.qname, query.qtype
         if query.error or not qname:
             return None
-        if query.qclass != IN or qtype in NOT_ASKED:
+        if query.qclass != IN or qtype in META_TYPES:
             return _REFUSED
         key = qname.lower()
         zone = self._catalog.find(key, qtype)
         if zone is None:
-            return _NOT_OURS
+            return _NOT_AUTHORITATIVE
         if not zone.known:
             return _UNKNOWN
-        place = zone.place(key)
+        place = zone.match(key)
         # All missing types of a name share one cached answer.
-        lacks = _lacks(place, key, qtype) or self._leads_nowhere(place, qname, qtype)
-        kind = 0 if lacks and qtype not in (NSEC, RRSIG) else qtype
+        type_missing = _lacks_type(place, key, qtype) or self._alias_lacks_type(place, qname, qtype)
+        kind = 0 if type_missing and qtype not in (NSEC, RRSIG) else qtype
         dnssec = query.edns is not None and query.edns.dnssec_ok
-        known = (zone.origin, place.key, kind, place.fit, len(qname), dnssec)
-        return self._written.get(known) or _Sought(zone, place, known, account_of(place, qtype))
+        cache_key = (zone.origin, place.key, kind, place.fit, len(qname), dnssec)
+        return self._encoded.get(cache_key) or _CacheMiss(zone, place, cache_key, account_of(place, qtype))
 
-    def _leads_nowhere(self, place: Match, qname: bytes, qtype: int) -> bool:
+    def _alias_lacks_type(self, place: Match, qname: bytes, qtype: int) -> bool:
         """Return whether an alias ends at a name without this type, so the answer is shared."""
-        if place.fit is Fit.DNAME or qtype in (ANY, CNAME, DS) or place.entry.get(qtype):
+        if place.fit is MatchKind.DNAME or qtype in (ANY, CNAME, DS) or place.entry.get(qtype):
             return False
         last = self._catalog.lookup_wire(qname, qtype).steps[-1].place
-        return last.fit is Fit.CUT or (last.fit is not Fit.DNAME and not last.entry.get(qtype))
+        return last.fit is MatchKind.CUT or (last.fit is not MatchKind.DNAME and not last.entry.get(qtype))
 
-    def _write(self, sought: _Sought, query: Query) -> EncodedAnswer:
+    def _encode(self, miss: _CacheMiss, query: Query) -> EncodedAnswer:
         dnssec = query.edns is not None and query.edns.dnssec_ok
-        self.odd += (dnssec or query.qtype == RRSIG) and isinstance(sought.zone, SignedZone)
-        written, may_keep = write_for(
-            self._catalog, sought.zone, sought.place, query.qname, query.qtype, dnssec
+        self.slow_packets += (dnssec or query.qtype == RRSIG) and isinstance(miss.zone, SignedZone)
+        encoded, cacheable = encode_for_name(
+            self._catalog, miss.zone, miss.place, query.qname, query.qtype, dnssec
         )
-        if may_keep:
-            self._keep_written(sought.known, written)
-        return written
+        if cacheable:
+            self._cache_encoded(miss.known, encoded)
+        return encoded
 
     # ---- Message encoding ----
 
     def message(
         self,
         query: Query,
-        written: EncodedAnswer | None,
+        encoded: EncodedAnswer | None,
         address: str,
-        most: int,
+        max_bytes: int,
         *,
-        cut: bool = False,
+        truncate: bool = False,
     ) -> bytes:
         """Return a response with these records, or a truncated one if they exceed `max_bytes`."""
         edns = query.edns
         opt = b""
         if edns is not None:
-            opt = self._opt(query, edns, address, not_ours=written is _NOT_OURS)
+            opt = self._opt(query, edns, address, not_authoritative=encoded is _NOT_AUTHORITATIVE)
         question = b""
         if query.qname:
             question = (
                 query.qname + query.qtype.to_bytes(2, "big") + query.qclass.to_bytes(2, "big")
             )
-        room = most - HEADER - len(question)
+        room = max_bytes - HEADER - len(question)
         if edns is not None and len(opt) > room:
             # An ANY response cannot exceed the query's size, so the cookie is sent over TCP.
-            opt = _opt(query.error, edns.dnssec_ok, not_ours=False, with_cookie=False)
+            opt = _opt(query.error, edns.dnssec_ok, not_authoritative=False, with_cookie=False)
         room -= len(opt)
         tsig = query.tsig if len(query.tsig) <= room else b""
-        if written is None:
+        if encoded is None:
             flags, counts, body = query.error & 0xF, (0, 0, 0), b""
         else:
-            flags, counts, body = written.flags, written.counts, written.body
+            flags, counts, body = encoded.flags, encoded.counts, encoded.body
             if len(body) > room:
-                counts, body = written.short_counts, written.short_body
-            if cut or (body and len(body) > room):
+                counts, body = encoded.short_counts, encoded.short_body
+            if truncate or (body and len(body) > room):
                 flags, counts, body = flags | _TC, (0, 0, 0), b""
         answers, authority, additional = counts
         additional += bool(opt) + bool(tsig)
@@ -500,36 +500,36 @@ class Responder:
             )
         )
 
-    def _opt(self, query: Query, edns: Edns, address: str, *, not_ours: bool) -> bytes:
+    def _opt(self, query: Query, edns: Edns, address: str, *, not_authoritative: bool) -> bytes:
         """Return a response's OPT record (RFC 6891 6.1.2), with a cookie if the client sent one."""
         cookie = edns.cookie[:CLIENT_BYTES]
-        opt = _opt(query.error, edns.dnssec_ok, not_ours=not_ours, with_cookie=bool(cookie))
+        opt = _opt(query.error, edns.dnssec_ok, not_authoritative=not_authoritative, with_cookie=bool(cookie))
         if not cookie:
             return opt
-        mine = server_cookie(self._secret, cookie, address.encode(), int(self._wall()))
-        return opt[: -CLIENT_BYTES - SERVER_BYTES] + cookie + mine
+        fresh_cookie = server_cookie(self._secret, cookie, address.encode(), int(self._wall()))
+        return opt[: -CLIENT_BYTES - SERVER_BYTES] + cookie + fresh_cookie
 
 
-def _lacks(place: Match, key: bytes, qtype: int) -> bool:
+def _lacks_type(place: Match, key: bytes, qtype: int) -> bool:
     """Return whether all missing types of a name have the same answer.
 
     This is so if the name does not exist, lies in another zone, or has neither this type nor a
     CNAME.
     """
-    if place.fit is Fit.DNAME or qtype == ANY:
+    if place.fit is MatchKind.DNAME or qtype == ANY:
         return False
-    if place.fit is Fit.CUT:
+    if place.fit is MatchKind.CUT:
         return qtype != DS or len(place.key) < len(key)
     entry = place.entry
-    return place.fit is Fit.MISSING or (entry.get(qtype) is None and entry.get(CNAME) is None)
+    return place.fit is MatchKind.MISSING or (entry.get(qtype) is None and entry.get(CNAME) is None)
 
 
 @cache
-def _opt(error: int, dnssec_ok: bool, *, not_ours: bool, with_cookie: bool) -> bytes:
+def _opt(error: int, dnssec_ok: bool, *, not_authoritative: bool, with_cookie: bool) -> bytes:
     """Return an OPT record. A cookie is at its end, so that it can be replaced."""
     message = dns.message.QueryMessage(0)
     options: list[dns.edns.Option] = []
-    if not_ours:
+    if not_authoritative:
         # Distinguishes a lame delegation from an access list rejection, RFC 8914 4.21.
         options.append(dns.edns.EDEOption(dns.edns.EDECode.NOT_AUTHORITATIVE))
     if with_cookie:

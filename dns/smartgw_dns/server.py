@@ -17,25 +17,25 @@ from typing import Any, cast
 from smartgw_dns.rates import network
 from smartgw_dns.respond import LATER, Responder, Transfer
 
-_MOST_PACKET = 4_096
+_MAX_PACKET_BYTES = 4_096
 """Maximum bytes read per datagram. A longer query is truncated and treated as malformed."""
-_PACKETS_A_TURN = 64
-_ODD_A_TURN = 2
+_PACKETS_PER_ITERATION = 64
+_SLOW_PACKETS_PER_ITERATION = 2
 """Limit for packets that miss the fast path, which take ten times as long to parse."""
-_MESSAGES_A_TURN = 32
-_OCTETS_A_TURN = 16_384
+_MESSAGES_PER_ITERATION = 32
+_BYTES_PER_ITERATION = 16_384
 _LENGTH_BYTES = 2
 _READ_BYTES = 16_384
-CONNECTIONS, _CONNECTIONS_OF_NETWORK = 1_000, 100
+MAX_TCP_CONNECTIONS, _MAX_CONNECTIONS_PER_NETWORK = 1_000, 100
 _IDLE_SECONDS = 10.0
-_LEAST_IDLE_SECONDS = 1.0
+_MIN_IDLE_SECONDS = 1.0
 """At the connection limit, a connection that has been idle this long is closed to make room."""
 _SWEEP_SECONDS = 1.0
-_LATER_SECONDS = 0.1
+_RETRY_DELAY = 0.1
 """Delay before retrying a message that was deferred because the time budget was exhausted."""
 TRANSFER_SECONDS = 900.0
 """The timeout for a zone transfer."""
-_LEAST_SLICE, _MOST_SLICE, _TRANSFER_SHARE = 0.000_02, 0.025, 0.25
+_MIN_SLICE, _MAX_SLICE, _TRANSFER_SHARE = 0.000_02, 0.025, 0.25
 """In each loop iteration, transfers get this share of the time spent on other work, clamped to
 these bounds in seconds. This keeps query latency low while transfers progress under load.
 """
@@ -120,17 +120,17 @@ class Server:
         sockets: list[tuple[socket.socket, socket.socket]],
         *,
         idle: float = _IDLE_SECONDS,
-        connections: int = CONNECTIONS,
+        connections: int = MAX_TCP_CONNECTIONS,
     ) -> None:
         self.responder = responder
         self.counts = Counts()
         self.idle = idle
         # Ordered by deadline, so the longest idle connection is first.
         self.connections: dict[_Connection, None] = {}
-        self.of_network: Counter[bytes] = Counter()
+        self.per_network: Counter[bytes] = Counter()
         # Data is processed as soon as it is read, so all connections can share one buffer.
         self.incoming = bytearray(_READ_BYTES)
-        self._most = connections
+        self._max_connections = connections
         self._datagram = [pair[0] for pair in sockets]
         self._stream = [pair[1] for pair in sockets]
         self.addresses: list[tuple[str, int]] = [sock.getsockname()[:2] for sock in self._datagram]
@@ -176,13 +176,13 @@ class Server:
         """
         name = network(address)
         # With a low connection limit, reserve a quarter for other networks.
-        share = min(_CONNECTIONS_OF_NETWORK, max(2, self._most - self._most // 4))
-        has_share = self.of_network[name] >= share
-        if not has_share and len(self.connections) < self._most:
+        share = min(_MAX_CONNECTIONS_PER_NETWORK, max(2, self._max_connections - self._max_connections // 4))
+        at_network_limit = self.per_network[name] >= share
+        if not at_network_limit and len(self.connections) < self._max_connections:
             return True
-        oldest = next(one for one in self.connections if not has_share or one.network == name)
-        is_busy = oldest.deadline - self.idle + _LEAST_IDLE_SECONDS > self.loop.time()
-        if is_busy and (has_share or not self.responder.is_secondary(address)):
+        oldest = next(connection for connection in self.connections if not at_network_limit or connection.network == name)
+        is_busy = oldest.deadline - self.idle + _MIN_IDLE_SECONDS > self.loop.time()
+        if is_busy and (at_network_limit or not self.responder.is_secondary(address)):
             return False
         oldest.end()
         return True
@@ -195,11 +195,11 @@ class Server:
 
     def _send(self, paused_at: float) -> None:
         now = time.perf_counter()
-        until = now + min(max((now - paused_at) * _TRANSFER_SHARE, _LEAST_SLICE), _MOST_SLICE)
+        until = now + min(max((now - paused_at) * _TRANSFER_SHARE, _MIN_SLICE), _MAX_SLICE)
         connection = next(iter(self._sending))
-        goes_on = connection.send_transfer(until)
+        has_more = connection.send_transfer(until)
         del self._sending[connection]
-        if goes_on:
+        if has_more:
             self._sending[connection] = None
         if self._sending:
             self.loop.call_soon(self._send, time.perf_counter())
@@ -216,16 +216,16 @@ class Server:
 
 def _reader(sock: socket.socket, responder: Responder, counts: Counts) -> Callable[[], None]:
     """Return the callback that answers the packets of a UDP socket, a limited number at a time."""
-    receive, send = _ways(sock)
+    receive, send = _socket_io(sock)
     respond = responder.udp
 
     def readable() -> None:
-        most_odd = responder.odd + _ODD_A_TURN
-        for _ in range(_PACKETS_A_TURN):
-            if responder.odd >= most_odd:
+        slow_limit = responder.slow_packets + _SLOW_PACKETS_PER_ITERATION
+        for _ in range(_PACKETS_PER_ITERATION):
+            if responder.slow_packets >= slow_limit:
                 return
             try:
-                packet, peer = receive(_MOST_PACKET)
+                packet, peer = receive(_MAX_PACKET_BYTES)
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as error:
@@ -247,7 +247,7 @@ def _reader(sock: socket.socket, responder: Responder, counts: Counts) -> Callab
     return readable
 
 
-def _ways(
+def _socket_io(
     sock: socket.socket,
 ) -> tuple[Callable[[int], tuple[bytes, Any]], Callable[[bytes, Any], object]]:
     """Return the functions for receiving a packet and sending its response.
@@ -262,12 +262,12 @@ def _ways(
     else:
         sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
-    def receive(most: int) -> tuple[bytes, tuple[str, int, Any, _Ancillary]]:
-        packet, told, _, peer = sock.recvmsg(most, _PKTINFO_ROOM)
-        return packet, (peer[0], peer[1], peer, [_source(*one) for one in told])
+    def receive(max_bytes: int) -> tuple[bytes, tuple[str, int, Any, _Ancillary]]:
+        packet, ancillary, _, peer = sock.recvmsg(max_bytes, _PKTINFO_ROOM)
+        return packet, (peer[0], peer[1], peer, [_source(*item) for item in ancillary])
 
-    def send(answer: bytes, whence: tuple[str, int, Any, _Ancillary]) -> None:
-        _, _, peer, source = whence
+    def send(answer: bytes, origin: tuple[str, int, Any, _Ancillary]) -> None:
+        _, _, peer, source = origin
         sock.sendmsg((answer,), source, 0, peer)
 
     return receive, send
@@ -289,8 +289,8 @@ class _Connection(asyncio.BufferedProtocol):
     __slots__ = (
         "_address",
         "_buffer",
-        "_choked",
-        "_later",
+        "_write_paused",
+        "_retry_scheduled",
         "_paused",
         "_server",
         "_transfer",
@@ -305,8 +305,8 @@ class _Connection(asyncio.BufferedProtocol):
     def __init__(self, server: Server) -> None:
         self._server = server
         self._buffer = b""
-        self._choked = False
-        self._later = False
+        self._write_paused = False
+        self._retry_scheduled = False
         self._paused = False
         self._address = ""
         self._transfer: Transfer | None = None
@@ -321,17 +321,17 @@ class _Connection(asyncio.BufferedProtocol):
             server.counts.turned_away += 1
             self.transport.abort()
             return
-        self.transport.set_write_buffer_limits(_OCTETS_A_TURN)
+        self.transport.set_write_buffer_limits(_BYTES_PER_ITERATION)
         self.network = network(self._address)
-        server.of_network[self.network] += 1
-        self._wait()
+        server.per_network[self.network] += 1
+        self._reset_idle_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._forget()
+        self._unregister()
 
     def end(self) -> None:
         """Abort the connection. Unsent answers are lost."""
-        self._forget()
+        self._unregister()
         self.transport.abort()
 
     def get_buffer(self, sizehint: int) -> bytearray:
@@ -339,7 +339,7 @@ class _Connection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self._buffer += memoryview(self._server.incoming)[:nbytes]
-        self._work()
+        self._process()
 
     def eof_received(self) -> bool | None:
         # A half-closed client still gets its responses: all complete messages have been processed
@@ -347,37 +347,37 @@ class _Connection(asyncio.BufferedProtocol):
         return None
 
     def pause_writing(self) -> None:
-        self._choked = True
+        self._write_paused = True
 
     def resume_writing(self) -> None:
-        self._choked = False
+        self._write_paused = False
         if self in self._server.connections:
-            self._wait()
-            self._work()
+            self._reset_idle_timer()
+            self._process()
 
     def send_transfer(self, until: float) -> bool:
         """Continue the transfer until a `perf_counter` deadline. Return whether more remains.
 
         The client counts as idle only if it stops reading.
         """
-        if self._transfer is None or self._choked or self.transport.is_closing():
+        if self._transfer is None or self._write_paused or self.transport.is_closing():
             return False
         if self._server.loop.time() > self._transfer_deadline:
             self.end()
             return False
-        self._wait()
+        self._reset_idle_timer()
         try:
             for message in self._transfer:
                 if message is not None:
                     self.transport.write(len(message).to_bytes(_LENGTH_BYTES, "big") + message)
                     self._server.counts.answered_tcp += 1
-                if self._choked or self.transport.is_closing() or time.perf_counter() >= until:
+                if self._write_paused or self.transport.is_closing() or time.perf_counter() >= until:
                     return True
         except Exception:  # one transfer must not stop the others
             _log.exception("DNS: a transfer to %s failed", self._address)
             self.end()
         self._transfer = None
-        self._server.loop.call_soon(self._work)
+        self._server.loop.call_soon(self._process)
         return False
 
     def _begin(self, transfer: Transfer) -> None:
@@ -385,24 +385,24 @@ class _Connection(asyncio.BufferedProtocol):
         self._transfer_deadline = self._server.loop.time() + TRANSFER_SECONDS
         self._server.counts.queries_tcp += 1
 
-    def _wait(self) -> None:
+    def _reset_idle_timer(self) -> None:
         """Start the idle timeout."""
         server = self._server
         server.connections.pop(self, None)
         server.connections[self] = None
         self.deadline = server.loop.time() + server.idle
 
-    def _forget(self) -> None:
+    def _unregister(self) -> None:
         self._transfer = None
         server = self._server
         if self not in server.connections:
             return
         del server.connections[self]
-        server.of_network[self.network] -= 1
-        if not server.of_network[self.network]:
-            del server.of_network[self.network]
+        server.per_network[self.network] -= 1
+        if not server.per_network[self.network]:
+            del server.per_network[self.network]
 
-    def _work(self) -> None:
+    def _process(self) -> None:
         if self not in self._server.connections:
             return
         if self._transfer is None:
@@ -415,20 +415,20 @@ class _Connection(asyncio.BufferedProtocol):
         server = self._server
         answers: list[bytes] = []
         buffer, at, octets = self._buffer, 0, 0
-        most_odd = server.responder.odd + _ODD_A_TURN
-        later = False
+        slow_limit = server.responder.slow_packets + _SLOW_PACKETS_PER_ITERATION
+        deferred = False
         while end := _message_end(buffer, at):
-            if self._choked or len(answers) == _MESSAGES_A_TURN or octets >= _OCTETS_A_TURN:
+            if self._write_paused or len(answers) == _MESSAGES_PER_ITERATION or octets >= _BYTES_PER_ITERATION:
                 break
-            if server.responder.odd >= most_odd:
+            if server.responder.slow_packets >= slow_limit:
                 break
             packet = buffer[at + _LENGTH_BYTES : end]
             answer = server.responder.tcp(packet, self._address, self._begin)
             if self._transfer is not None:
                 at = end
                 break
-            later = answer == LATER
-            if later:
+            deferred = answer == LATER
+            if deferred:
                 break
             server.counts.queries_tcp += 1
             if answer is None:
@@ -440,28 +440,28 @@ class _Connection(asyncio.BufferedProtocol):
         self._buffer = buffer[at:]
         if answers:
             server.counts.answered_tcp += len(answers)
-            self._wait()
+            self._reset_idle_timer()
             self.transport.write(b"".join(answers))
-        if later:
+        if deferred:
             self._try_later()
-        elif end and not self._choked:
-            server.loop.call_soon(self._work)
-        self._hold(bool(end))
+        elif end and not self._write_paused:
+            server.loop.call_soon(self._process)
+        self._set_reading_paused(bool(end))
 
     def _try_later(self) -> None:
-        if not self._later:
-            self._later = True
-            self._server.loop.call_later(_LATER_SECONDS, self._again)
+        if not self._retry_scheduled:
+            self._retry_scheduled = True
+            self._server.loop.call_later(_RETRY_DELAY, self._retry)
 
-    def _again(self) -> None:
-        self._later = False
-        self._work()
+    def _retry(self) -> None:
+        self._retry_scheduled = False
+        self._process()
 
-    def _hold(self, hold: bool) -> None:
+    def _set_reading_paused(self, paused: bool) -> None:
         """Pause or resume reading."""
-        if hold != self._paused and not self.transport.is_closing():
-            self._paused = hold
-            if hold:
+        if paused != self._paused and not self.transport.is_closing():
+            self._paused = paused
+            if paused:
                 self.transport.pause_reading()
             else:
                 self.transport.resume_reading()

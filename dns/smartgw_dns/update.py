@@ -12,8 +12,8 @@ import dns.tsig
 import dns.tsigkeyring
 import dns.update
 
-SECONDS: Final = 10.0
-_FAULTS = (dns.exception.DNSException, OSError, TimeoutError, EOFError, ValueError)
+UPDATE_TIMEOUT: Final = 10.0
+_UPDATE_ERRORS = (dns.exception.DNSException, OSError, TimeoutError, EOFError, ValueError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class UpdatedZone:
     key_name: str
     secret: str = field(repr=False)
 
-    def has(self, name: str) -> bool:
+    def contains(self, name: str) -> bool:
         """Return whether a name without trailing dot is in the zone."""
         return f".{name}".lower().endswith(f".{self.zone}".lower())
 
@@ -51,8 +51,8 @@ async def put_txt(zone: UpdatedZone, name: str, values: Sequence[str], ttl: int)
         update.delete(owner, "TXT")
         for value in values:
             update.add(owner, ttl, "TXT", f'"{value}"')
-        answer = await dns.asyncquery.tcp(update, host, SECONDS, port)
-    except _FAULTS as error:
+        answer = await dns.asyncquery.tcp(update, host, UPDATE_TIMEOUT, port)
+    except _UPDATE_ERRORS as error:
         raise UpdateRefused(f"{host}: {type(error).__name__}") from None
     if answer.rcode() != dns.rcode.NOERROR:
         raise UpdateRefused(f"{host} says {dns.rcode.to_text(answer.rcode())}")

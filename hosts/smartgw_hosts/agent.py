@@ -17,8 +17,8 @@ from types import TracebackType
 from typing import Final, Self
 
 from smartgw_hosts.boot import next_boot
-from smartgw_hosts.bus.client import Bus, BusAway
-from smartgw_hosts.bus.connection import BusAddress
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
+from smartgw_hosts.bus.connection import NatsAddress
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import ChallengeResponder
@@ -27,14 +27,14 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.write_guard import WriteGuard
 
-FIRST_SECONDS: Final = 10.0
+FIRST_CHALLENGE_SECONDS: Final = 10.0
 """Time allowed between the announcement and the first challenge, which normally takes under 2 s."""
-NEXT_SECONDS: Final = 180.0
+NEXT_CHALLENGE_SECONDS: Final = 180.0
 """Time allowed between challenges: three times the gateway's default re-verification interval."""
-AGAIN_SECONDS: Final = 600.0
+WARNING_INTERVAL_SECONDS: Final = 600.0
 """Minimum time between two warnings of the same kind."""
 
 
@@ -43,44 +43,44 @@ class ChallengeWatch:
 
     def __init__(self, now: float) -> None:
         self._since = now
-        self._allowed = FIRST_SECONDS
+        self._timeout = FIRST_CHALLENGE_SECONDS
         self._announced = False
-        self._next = {True: now, False: now}
+        self._next_warning_at = {True: now, False: now}
         self._warned = False
 
-    def challenged(self, at: float) -> bool:
+    def record_challenge(self, at: float) -> bool:
         """Record the time of the last signed challenge. Return whether it ends a warning."""
         if at == self._since:
             return False
         self._since = at
-        self._allowed = NEXT_SECONDS
+        self._timeout = NEXT_CHALLENGE_SECONDS
         ended, self._warned = self._warned, False
         return ended
 
-    def silence(self, now: float, *, connected: bool) -> float | None:
+    def overdue_seconds(self, now: float, *, connected: bool) -> float | None:
         """Return the seconds since the last challenge if a warning is due, otherwise None.
 
         Warnings are rate-limited separately depending on whether the host is `connected` to NATS.
         """
         if connected and not self._announced:
             self._announced = True
-            if self._allowed == FIRST_SECONDS:
+            if self._timeout == FIRST_CHALLENGE_SECONDS:
                 self._since = now  # no gateway could have known about the host earlier
-        silent = now - self._since
-        if silent < self._allowed or now < self._next[connected]:
+        elapsed = now - self._since
+        if elapsed < self._timeout or now < self._next_warning_at[connected]:
             return None
-        self._next[connected] = now + AGAIN_SECONDS
+        self._next_warning_at[connected] = now + WARNING_INTERVAL_SECONDS
         self._warned = True
-        return silent
+        return elapsed
 
 
-def advice(
+def diagnose_missing_challenges(
     *,
     host_id: str,
     key: PublicKey,
     cluster: str,
     apps: Sequence[str],
-    bus: str,
+    nats: str,
     connected: bool,
     declined: str,
 ) -> tuple[str, str]:
@@ -93,7 +93,7 @@ def advice(
     if not connected:
         return (
             (
-                f"the host is not connected to NATS ({bus}): start the NATS server or correct its "
+                f"the host is not connected to NATS ({nats}): start the NATS server or correct its "
                 "address"
             ),
             "",
@@ -108,7 +108,7 @@ def advice(
         ),
         f"- the gateways are not in cluster {cluster}: configure this host with their cluster",
         (
-            f"- the gateways do not use the NATS server {bus}: configure this host with their "
+            f"- the gateways do not use the NATS server {nats}: configure this host with their "
             "NATS server"
         ),
         (
@@ -119,15 +119,15 @@ def advice(
     return "\n".join(reasons), enrollment_entry(host_id, key, cluster, apps)
 
 
-HEARTBEAT: Final = 5.0
+HEARTBEAT_INTERVAL: Final = 5.0
 """Maximum seconds between heartbeats (contract 1.6). Jitter shortens each interval by up to 10%."""
 LEAVE_TIMEOUT: Final = 2.0
 """Timeout for sending the leave message at shutdown."""
 WATCH_INTERVAL: Final = 1.0
 """Interval between checks for missing challenges."""
-SKEW_LOG: Final = 60.0
+SKEW_LOG_INTERVAL: Final = 60.0
 """Minimum interval between clock skew warnings."""
-OLD_ADDRESS: Final = 15.0
+OLD_ADDRESS_SECONDS: Final = 15.0
 """How long the host keeps signing challenges for its previous address, which gateways use until
 they have verified the new one.
 """
@@ -162,14 +162,14 @@ class HostAgent:
         identity: Identity,
         address: str,
         apps: Iterable[str],
-        bus_servers: Sequence[str],
+        nats_servers: Sequence[str],
         nkey_seed: str | None = None,
         tls: SSLContext | None = None,
         weight: int = 100,
         region: str = "",
         version: str = "",
         http2: bool = False,
-        heartbeat: float = HEARTBEAT,
+        heartbeat: float = HEARTBEAT_INTERVAL,
         boot_file: Path | None = None,
         gateways: Sequence[str] = (),
         gateway_tls: SSLContext | None = None,
@@ -193,20 +193,20 @@ class HostAgent:
             http2=http2,
         )
         self._encode(MessageKind.ANNOUNCE)  # fail early if the message cannot be encoded
-        self.bus = Bus(
-            bus_servers,
+        self.nats = NatsClient(
+            nats_servers,
             name=f"smartgw-host-{host_id}",
             nkey_seed=nkey_seed,
             tls=tls,
-            on_state=self._on_bus_state,
+            on_state=self._on_nats_state,
         )
-        self._bus_names = ", ".join(str(BusAddress.parse(server)) for server in bus_servers)
-        self._beat: asyncio.Task[None] | None = None
-        self._watch: asyncio.Task[None] | None = None
+        self._nats_addresses = ", ".join(str(NatsAddress.parse(server)) for server in nats_servers)
+        self._heartbeat_task: asyncio.Task[None] | None = None
+        self._watch_task: asyncio.Task[None] | None = None
         self.responder = ChallengeResponder(
             identity, host_id, cluster, self.addresses, self._on_skew
         )
-        self._log = RateLimitedLogger(SKEW_LOG, _log)
+        self._log = RateLimitedLogger(SKEW_LOG_INTERVAL, _log)
         self.guard = WriteGuard(cluster, lambda: self._description.apps, gateways, gateway_tls)
 
     @property
@@ -215,8 +215,8 @@ class HostAgent:
         return self._description
 
     @property
-    def bus_connected(self) -> bool:
-        return self.bus.connected
+    def nats_connected(self) -> bool:
+        return self.nats.connected
 
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses for which this host signs challenges.
@@ -277,18 +277,18 @@ class HostAgent:
         self._old_addresses = {a: t for a, t in self._old_addresses.items() if t > now}
         self._old_addresses.pop(after.address, None)
         if after.address != before.address:
-            self._old_addresses[before.address] = now + OLD_ADDRESS
-        if self._beat is not None:
+            self._old_addresses[before.address] = now + OLD_ADDRESS_SECONDS
+        if self._heartbeat_task is not None:
             self._send(MessageKind.ANNOUNCE)
 
     async def __aenter__(self) -> Self:
         self._boot = next_boot(self._boot_file)
         self._sequence = 0
         self._left_at = None
-        self._beat = asyncio.create_task(self._heartbeats(), name="smartgw-host-heartbeats")
-        self._watch = asyncio.create_task(self._watch_challenges(), name="smartgw-host-watch")
+        self._heartbeat_task = asyncio.create_task(self._send_heartbeats(), name="smartgw-host-heartbeats")
+        self._watch_task = asyncio.create_task(self._watch_challenges(), name="smartgw-host-watch")
         self.guard.start()
-        await self.bus.start()
+        await self.nats.start()
         return self
 
     async def __aexit__(
@@ -297,47 +297,47 @@ class HostAgent:
         error: BaseException | None,
         tb: TracebackType | None,
     ) -> None:
-        tasks = self._beat, self._watch
-        self._beat = self._watch = None
-        await end(*tasks)
+        tasks = self._heartbeat_task, self._watch_task
+        self._heartbeat_task = self._watch_task = None
+        await cancel_and_wait(*tasks)
         self._left_at = time.monotonic()
         await self._leave()
         await self.guard.stop()
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT):
-                await self.bus.stop()  # flushes published messages first
-        except Exception as fault:
-            _log.warning("the NATS connection did not close cleanly: %r", fault)
+                await self.nats.stop()  # flushes published messages first
+        except Exception as close_error:
+            _log.warning("the NATS connection did not close cleanly: %r", close_error)
 
     async def _leave(self) -> None:
         """Send the leave message, and resend it through another server if there is no response."""
         self._send(MessageKind.LEAVE)
-        if len(self.bus.configured) == 1 and not self.bus.advertised:
+        if len(self.nats.configured) == 1 and not self.nats.advertised:
             return
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT / 4):
-                await self.bus.ping()
-        except (TimeoutError, BusAway):
-            self.bus.reconnect()
+                await self.nats.ping()
+        except (TimeoutError, NatsUnavailable):
+            self.nats.reconnect()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_TIMEOUT):
-                    await self.bus.wait_connected()
+                    await self.nats.wait_connected()
             self._send(MessageKind.LEAVE)
 
     def _on_skew(self, gateway: str, seconds: float) -> None:
-        way = "behind" if seconds > 0 else "ahead of"
-        text = f"this host's clock is {abs(seconds):.0f} s {way} the clock of gateway {gateway}"
+        direction = "behind" if seconds > 0 else "ahead of"
+        text = f"this host's clock is {abs(seconds):.0f} s {direction} the clock of gateway {gateway}"
         self._log(
             logging.WARNING,
             "skew",
             f"{text}, so the gateway ignores its messages; synchronize the clock",
         )
 
-    def _on_bus_state(self, connected: bool) -> None:
-        if connected and self._beat is not None:
+    def _on_nats_state(self, connected: bool) -> None:
+        if connected and self._heartbeat_task is not None:
             self._send(MessageKind.ANNOUNCE)
 
-    async def _heartbeats(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
             # Add jitter so that hosts started together do not stay in sync. Never exceed the
             # interval, because three missed heartbeats expire the lease.
@@ -352,25 +352,25 @@ class HostAgent:
         while True:
             await asyncio.sleep(WATCH_INTERVAL)
             signed_at = self.responder.signed_at
-            if signed_at is not None and watch.challenged(signed_at):
+            if signed_at is not None and watch.record_challenge(signed_at):
                 _log.info("a gateway has challenged this host")
-            connected = self.bus.connected
-            silent = watch.silence(time.monotonic(), connected=connected)
-            if silent is not None:
-                why, entry = self.unchallenged()
-                text = f"no gateway has challenged this host for {silent:.0f} s; {why}"
+            connected = self.nats.connected
+            elapsed = watch.overdue_seconds(time.monotonic(), connected=connected)
+            if elapsed is not None:
+                causes, entry = self.diagnose()
+                text = f"no gateway has challenged this host for {elapsed:.0f} s; {causes}"
                 # The `copy` extra lets the log formatter print the entry verbatim for copying.
                 _log.warning("%s", f"{text}\n\n{entry}" if entry else text, extra={"copy": entry})
 
-    def unchallenged(self) -> tuple[str, str]:
+    def diagnose(self) -> tuple[str, str]:
         """Return the likely causes of missing challenges, and the enrollment entry or ""."""
-        return advice(
+        return diagnose_missing_challenges(
             host_id=self._host_id,
             key=self._identity.public_key,
             cluster=self._cluster,
             apps=self._description.apps,
-            bus=self._bus_names,
-            connected=self.bus.connected,
+            nats=self._nats_addresses,
+            connected=self.nats.connected,
             declined=self.responder.declined,
         )
 
@@ -378,13 +378,13 @@ class HostAgent:
         """Send a message without buffering, because a delayed message would be stale (contract
         1.2).
         """
-        if not self.bus.connected:
+        if not self.nats.connected:
             return False
         try:
             subject, payload = self._encode(kind)
-            return self.bus.publish(subject, payload)
-        except Exception as fault:
-            _log.warning("failed to send the %s message: %r", kind, fault)
+            return self.nats.publish(subject, payload)
+        except Exception as error:
+            _log.warning("failed to send the %s message: %r", kind, error)
             return False
 
     def _encode(self, kind: MessageKind) -> tuple[str, bytes]:

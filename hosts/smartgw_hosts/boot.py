@@ -20,11 +20,11 @@ def last_boot(boot_file: Path | None) -> int:
 def next_boot(boot_file: Path | None) -> int:
     """Return a new boot number: Unix milliseconds, forced to increase (contract 1.2)."""
     global _last_boot
-    known = last_boot(boot_file)
-    _last_boot = max(time.time_ns() // 1_000_000, known + 1)
+    previous = last_boot(boot_file)
+    _last_boot = max(time.time_ns() // 1_000_000, previous + 1)
     if boot_file is not None:
         try:
             boot_file.write_text(f"{_last_boot}\n")
-        except OSError as fault:
-            _log.warning("failed to save the boot id to %s: %s", boot_file, fault)
+        except OSError as error:
+            _log.warning("failed to save the boot id to %s: %s", boot_file, error)
     return _last_boot

@@ -11,23 +11,23 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 from smartgw_hosts.ownership.clusters import ClusterList
 from smartgw_hosts.protocol.ids import check_app_id
 
-APP_FIELD: Final = b"x-smartgw-app"
+APP_HEADER: Final = b"x-smartgw-app"
 """Header that names the app when the hostname does not. Only gateways set it (contract 3.5)."""
-DEPLOYMENT_FIELD: Final = b"x-smartgw-deployment"
+DEPLOYMENT_HEADER: Final = b"x-smartgw-deployment"
 """Header that names the deployment for a model call (contract 13.18). Ownership does not apply."""
 SALT_LENGTH_HEADER: Final = b"x-smartgw-salt-length"
 """Header with the length of the `cache_salt` field that starts a call's body (contract 13.19)."""
-OWNER_FIELD: Final = b"x-smartgw-owner"
+OWNER_HEADER: Final = b"x-smartgw-owner"
 """Header that identifies a 421 response from the write guard."""
-FLAG: Final = (b"x-smartgw-owner-unknown", b"yes")
+OWNER_UNKNOWN_HEADER: Final = (b"x-smartgw-owner-unknown", b"yes")
 """Response header for a write that was accepted while the owner was unknown."""
-GRACE: Final = 30.0
+LIST_GRACE_SECONDS: Final = 30.0
 """How long the last cluster list stays valid when no gateway responds (contract 4.4)."""
 SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 """Methods that count as reads. All others are writes."""
 
 # Token characters (RFC 9110 5.6.2) to leave unencoded, in addition to the default safe set.
-_PLAIN: Final = "!#$&'*+^`|"
+_SAFE_CHARACTERS: Final = "!#$&'*+^`|"
 
 
 class NotOwner(Exception):
@@ -42,9 +42,9 @@ class NotOwner(Exception):
         self.epoch = epoch
 
     @property
-    def field(self) -> tuple[bytes, bytes]:
+    def header(self) -> tuple[bytes, bytes]:
         """Return the response header by which gateways recognize this 421."""
-        return OWNER_FIELD, f"{self.owner}; epoch={self.epoch}".encode()
+        return OWNER_HEADER, f"{self.owner}; epoch={self.epoch}".encode()
 
     @property
     def body(self) -> bytes:
@@ -80,32 +80,32 @@ class Guard:
         self.counters = {"refused": 0, "unsure": 0}
         self._cluster = cluster
         self._clusters: ClusterList | None = None
-        self._alone = False
+        self._standalone = False
         self._deadline = float("inf")
-        self._confirmed = 0.0
+        self._confirmed_at = 0.0
 
     # ---- the list ----
 
-    def take(self, clusters: ClusterList, now: float, age: float = 0.0) -> None:
+    def update(self, clusters: ClusterList, now: float, age: float = 0.0) -> None:
         """Apply a cluster list that its origin confirmed `age` seconds ago."""
         self._clusters = clusters
-        self._alone = False
-        self._confirmed = now - age
+        self._standalone = False
+        self._confirmed_at = now - age
         self._deadline = float("inf")
 
-    def failed(self) -> None:
+    def start_grace_period(self) -> None:
         """Start the grace period for the current list, because no gateway responded."""
-        self._deadline = self._confirmed + GRACE
+        self._deadline = self._confirmed_at + LIST_GRACE_SECONDS
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard the list, because the cluster's gateways have no active list."""
         self._clusters = None
-        self._alone = False
+        self._standalone = False
 
-    def alone(self) -> None:
+    def set_standalone(self) -> None:
         """Allow all writes, because the gateways have no directory and thus no other clusters."""
         self._clusters = None
-        self._alone = True
+        self._standalone = True
 
     def clusters(self, now: float) -> ClusterList | None:
         """Return the active cluster list, or None if it is missing, expired or empty."""
@@ -122,14 +122,14 @@ class Guard:
         Raises ValueError for an invalid app id.
         """
         check_app_id(app_id)
-        if self._alone:
+        if self._standalone:
             return self._cluster
         clusters = self.clusters(now)
         return None if clusters is None else clusters.owner(app_id)
 
-    def judge(self, app_id: str | None, now: float) -> Accept | NotOwner:
+    def check(self, app_id: str | None, now: float) -> Accept | NotOwner:
         """Check a write and count the result. `app_id` is None if the app is unknown."""
-        if self._alone:
+        if self._standalone:
             return Accept.SURE
         clusters = self.clusters(now)
         if clusters is not None and not clusters.affinity:
@@ -149,23 +149,23 @@ def is_write(method: str) -> bool:
     return method not in SAFE_METHODS
 
 
-def app_of(fields: Iterable[tuple[bytes, bytes]], apps: Collection[str]) -> str | None:
+def app_for_request(headers: Iterable[tuple[bytes, bytes]], apps: Collection[str]) -> str | None:
     """Return the app that a gateway's request is for, or None if it is unknown.
 
     Args:
         headers: the request headers as name-value pairs.
         apps: the apps that this host serves.
     """
-    named: list[bytes] = []
+    app_headers: list[bytes] = []
     host = b""
-    for name, value in fields:
+    for name, value in headers:
         lower = name.lower()
-        if lower == APP_FIELD:
-            named.append(value)
+        if lower == APP_HEADER:
+            app_headers.append(value)
         elif lower == b"host":
             host = value
-    if named:
-        return _decoded(named[0]) if len(named) == 1 else None
+    if app_headers:
+        return _decode_app_id(app_headers[0]) if len(app_headers) == 1 else None
     if len(apps) == 1:
         return next(iter(apps))
     label = host.partition(b".")[0].lower().decode("latin-1")
@@ -177,10 +177,10 @@ def app_line(app_id: str) -> bytes:
 
     The id is percent-encoded because it may contain any character.
     """
-    return b"X-Smartgw-App: " + quote_from_bytes(app_id.encode(), safe=_PLAIN).encode()
+    return b"X-Smartgw-App: " + quote_from_bytes(app_id.encode(), safe=_SAFE_CHARACTERS).encode()
 
 
-def _decoded(value: bytes) -> str | None:
+def _decode_app_id(value: bytes) -> str | None:
     try:
         return check_app_id(unquote_to_bytes(value).decode())
     except ValueError:

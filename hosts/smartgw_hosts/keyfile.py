@@ -13,7 +13,7 @@ from nacl.utils import random
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity, decode64, encode64
 
 _PREFIX = "smartgw-seed:"
-_MOST_BYTES = 256
+_MAX_FILE_BYTES = 256
 
 
 class KeyFileError(Exception):
@@ -63,17 +63,17 @@ def make_folder(path: str | Path) -> None:
 def load(path: str | Path) -> Identity:
     """Read a key file. Raises KeyFileError if it is invalid or others can read it."""
     try:
-        with open(path, "rb", opener=open_at_once) as file:
+        with open(path, "rb", opener=open_nonblocking) as file:
             # Check the open file rather than the path, to avoid a race.
             _check_mode(path, os.fstat(file.fileno()).st_mode)
-            content = file.read(_MOST_BYTES)
+            content = file.read(_MAX_FILE_BYTES)
     except OSError as error:
         raise KeyFileError(
             f"{path}: cannot be read ({error.strerror}); create a key with `smartgw keypairs "
             "create`"
         ) from None
     try:
-        return Identity.from_seed(_seed(content.decode("ascii")))
+        return Identity.from_seed(_parse_seed(content.decode("ascii")))
     except ValueError:
         # Raise outside the handler, because the cause or context could reveal part of the seed.
         pass
@@ -83,7 +83,7 @@ def load(path: str | Path) -> Identity:
     )
 
 
-def open_at_once(path: str, flags: int) -> int:
+def open_nonblocking(path: str, flags: int) -> int:
     """Open a file without blocking, so that a FIFO at this path cannot hang the process."""
     return os.open(path, flags | os.O_NONBLOCK)
 
@@ -100,7 +100,7 @@ def _check_mode(path: str | Path, mode: int) -> None:
         )
 
 
-def _seed(content: str) -> bytes:
+def _parse_seed(content: str) -> bytes:
     line = content.removesuffix("\n")
     if not line.startswith(_PREFIX):
         raise ValueError("no prefix")

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.guard import FLAG, Accept, NotOwner
-from smartgw_hosts.protocol.challenge import BODY_BYTES, PATH, ChallengeResponder
+from smartgw_hosts.guard import OWNER_UNKNOWN_HEADER, Accept, NotOwner
+from smartgw_hosts.protocol.challenge import MAX_CHALLENGE_BYTES, PATH, ChallengeResponder
 from smartgw_hosts.write_guard import WriteGuard
 
 if TYPE_CHECKING:  # aiohttp is an optional dependency
@@ -23,8 +23,8 @@ Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
 Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 
-_FLAG_TEXT = tuple(part.decode() for part in FLAG)
-_LATE = (408, json.dumps({"error": "timed out reading the challenge body"}).encode())
+_OWNER_UNKNOWN_TEXT = tuple(part.decode() for part in OWNER_UNKNOWN_HEADER)
+_TIMEOUT_RESPONSE = (408, json.dumps({"error": "timed out reading the challenge body"}).encode())
 
 
 class SmartgwASGI:
@@ -57,11 +57,11 @@ class SmartgwASGI:
         elif self._guard is None:
             await self._app(scope, receive, send)
         else:
-            judged = self._guard.judge(scope["method"], scope["headers"])
-            if isinstance(judged, NotOwner):
-                await _asgi_answer(send, 421, judged.body, judged.field)
+            verdict = self._guard.check_request(scope["method"], scope["headers"])
+            if isinstance(verdict, NotOwner):
+                await _send_asgi_response(send, 421, verdict.body, verdict.header)
             else:
-                flagged = send if judged is Accept.SURE else _flagging(send)
+                flagged = send if verdict is Accept.SURE else _with_owner_unknown_header(send)
                 await self._app(scope, receive, flagged)
 
     async def _challenge(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -69,7 +69,7 @@ class SmartgwASGI:
             async with asyncio.timeout(BODY_TIMEOUT):
                 body = await _asgi_body(receive)
         except TimeoutError:
-            status, answer = _LATE
+            status, answer = _TIMEOUT_RESPONSE
         else:
             if body is None:
                 return
@@ -80,32 +80,32 @@ class SmartgwASGI:
                 self._responder,
                 method=scope["method"].encode("latin-1"),
                 raw_target=PATH + query,
-                fields=scope["headers"],
+                headers=scope["headers"],
                 body=body,
             )
-        await _asgi_answer(send, status, answer)
+        await _send_asgi_response(send, status, answer)
 
 
-async def _asgi_answer(send: Send, status: int, answer: bytes, *more: tuple[bytes, bytes]) -> None:
-    fields = [
+async def _send_asgi_response(send: Send, status: int, answer: bytes, *extra_headers: tuple[bytes, bytes]) -> None:
+    headers = [
         (b"content-type", b"application/json"),
         (b"content-length", b"%d" % len(answer)),
         (b"cache-control", b"no-store"),
-        *more,
+        *extra_headers,
     ]
-    await send({"type": "http.response.start", "status": status, "headers": fields})
+    await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": answer})
 
 
-def _flagging(send: Send) -> Send:
+def _with_owner_unknown_header(send: Send) -> Send:
     """Return a `send` that adds the flag for writes with an unknown owner (contract 4.8)."""
 
-    async def flagging(event: MutableMapping[str, Any]) -> None:
+    async def send_with_header(event: MutableMapping[str, Any]) -> None:
         if event["type"] == "http.response.start":
-            event = {**event, "headers": [*event.get("headers", ()), FLAG]}
+            event = {**event, "headers": [*event.get("headers", ()), OWNER_UNKNOWN_HEADER]}
         await send(event)
 
-    return flagging
+    return send_with_header
 
 
 def _is_challenge(scope: Scope) -> bool:
@@ -121,11 +121,11 @@ def _is_challenge(scope: Scope) -> bool:
 async def _asgi_body(receive: Receive) -> bytes | None:
     """Read the body until it exceeds the challenge size limit. Return None on disconnect."""
     body = b""
-    while len(body) <= BODY_BYTES:
+    while len(body) <= MAX_CHALLENGE_BYTES:
         event = await receive()
         if event["type"] == "http.disconnect":
             return None
-        body += event.get("body", b"")[: BODY_BYTES + 1]
+        body += event.get("body", b"")[: MAX_CHALLENGE_BYTES + 1]
         if not event.get("more_body", False):
             break
     return body
@@ -142,33 +142,33 @@ def aiohttp_middleware(
     """
     from aiohttp import web  # only an aiohttp app comes here, and it has aiohttp
 
-    responder, judging = _responder(agent), _guard(agent, guard)
+    responder, write_guard = _responder(agent), _guard(agent, guard)
 
-    def answered(status: int, body: bytes, *more: tuple[bytes, bytes]) -> Any:
-        fields = {"Cache-Control": "no-store"}
-        fields |= {name.decode(): value.decode() for name, value in more}
+    def make_response(status: int, body: bytes, *extra_headers: tuple[bytes, bytes]) -> Any:
+        headers = {"Cache-Control": "no-store"}
+        headers |= {name.decode(): value.decode() for name, value in extra_headers}
         return web.Response(
-            status=status, body=body, content_type="application/json", headers=fields
+            status=status, body=body, content_type="application/json", headers=headers
         )
 
     @web.middleware
     async def answer_challenge(request: Any, handler: Any) -> Any:
         if request.raw_path.encode("utf-8", "surrogateescape") == PATH:
-            return answered(*await _aiohttp_answer(responder, request))
-        judged: Accept | NotOwner = Accept.SURE
-        if judging is not None:
-            judged = judging.judge(request.method, request.raw_headers)
-        if isinstance(judged, NotOwner):
-            return answered(421, judged.body, judged.field)
-        if judged is Accept.SURE:
+            return make_response(*await _aiohttp_answer(responder, request))
+        verdict: Accept | NotOwner = Accept.SURE
+        if write_guard is not None:
+            verdict = write_guard.check_request(request.method, request.raw_headers)
+        if isinstance(verdict, NotOwner):
+            return make_response(421, verdict.body, verdict.header)
+        if verdict is Accept.SURE:
             return await handler(request)
         try:
             response = await handler(request)
         except web.HTTPException as error:
-            error.headers.add(*_FLAG_TEXT)
+            error.headers.add(*_OWNER_UNKNOWN_TEXT)
             raise
         if not response.prepared:
-            response.headers.add(*_FLAG_TEXT)
+            response.headers.add(*_OWNER_UNKNOWN_TEXT)
         return response
 
     return answer_challenge
@@ -180,18 +180,18 @@ async def _aiohttp_answer(
     body = b""
     try:
         async with asyncio.timeout(BODY_TIMEOUT):
-            while len(body) <= BODY_BYTES:
-                piece = await request.content.read(BODY_BYTES + 1 - len(body))
+            while len(body) <= MAX_CHALLENGE_BYTES:
+                piece = await request.content.read(MAX_CHALLENGE_BYTES + 1 - len(body))
                 if not piece:
                     break
                 body += piece
     except TimeoutError:
-        return _LATE
+        return _TIMEOUT_RESPONSE
     return _answer(
         responder,
         method=request.method.encode("latin-1"),
         raw_target=PATH,
-        fields=request.raw_headers,
+        headers=request.raw_headers,
         body=body,
     )
 
@@ -210,8 +210,8 @@ def _answer(
     responder: ChallengeResponder,
     method: bytes,
     raw_target: bytes,
-    fields: Iterable[tuple[bytes, bytes]],
+    headers: Iterable[tuple[bytes, bytes]],
     body: bytes,
 ) -> tuple[int, bytes]:
     now_ms = time.time_ns() // 1_000_000
-    return responder.answer(method, raw_target, fields, body, time.monotonic(), now_ms)
+    return responder.answer(method, raw_target, headers, body, time.monotonic(), now_ms)

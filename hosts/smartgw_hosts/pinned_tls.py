@@ -11,11 +11,11 @@ _GROUP = "prime256v1"
 # RFC 8410 4: the prefix of an Ed25519 SubjectPublicKeyInfo, up to the key.
 _ED25519 = bytes.fromhex("302a300506032b6570032100")
 _SEQUENCE, _VERSION = 0x30, 0xA0
-_BEFORE_KEY = 5
+_FIELDS_BEFORE_KEY = 5
 """Number of certificate fields between the version and the key (RFC 5280 4.1)."""
 
 
-def sending() -> ssl.SSLContext:
+def pinned_client_context() -> ssl.SSLContext:
     """Return the TLS context for outgoing connections. Callers must then check `peer_public_key`.
 
     The TLS 1.3 handshake proves that the peer holds the private key for its certificate.
@@ -28,13 +28,13 @@ def sending() -> ssl.SSLContext:
     return context
 
 
-def key_of(tls: ssl.SSLObject) -> PublicKey | None:
+def peer_public_key(tls: ssl.SSLObject) -> PublicKey | None:
     """Return the peer's public key, or None if it is not an Ed25519 key."""
-    shown = tls.getpeercert(binary_form=True)
-    if not shown:
+    certificate = tls.getpeercert(binary_form=True)
+    if not certificate:
         return None
     try:
-        return _key_in(shown)
+        return _certificate_key(certificate)
     except (IndexError, ValueError, KeyRefused):
         return None
 
@@ -47,7 +47,7 @@ def key_hash(tls: ssl.SSLObject) -> bytes | None:
         return None
 
 
-def _key_in(certificate: bytes) -> PublicKey | None:
+def _certificate_key(certificate: bytes) -> PublicKey | None:
     """Return the key of a certificate. Raises IndexError or ValueError for malformed ones."""
     info = _key_info(certificate)
     return PublicKey(info[len(_ED25519) :]) if info.startswith(_ED25519) else None
@@ -56,23 +56,23 @@ def _key_in(certificate: bytes) -> PublicKey | None:
 def _key_info(certificate: bytes) -> bytes:
     """Return the SubjectPublicKeyInfo of a certificate. Raises IndexError or ValueError."""
     _, start, _ = _element(certificate, 0)
-    tag, place, _ = _element(certificate, start)
+    tag, offset, _ = _element(certificate, start)
     if tag != _SEQUENCE:
         raise ValueError("not a certificate")
-    tag, _, end = _element(certificate, place)
+    tag, _, end = _element(certificate, offset)
     if tag == _VERSION:
-        place = end
-    for _ in range(_BEFORE_KEY):
-        place = _element(certificate, place)[2]
-    return certificate[place : _element(certificate, place)[2]]
+        offset = end
+    for _ in range(_FIELDS_BEFORE_KEY):
+        offset = _element(certificate, offset)[2]
+    return certificate[offset : _element(certificate, offset)[2]]
 
 
-def _element(data: bytes, place: int) -> tuple[int, int, int]:
+def _element(data: bytes, offset: int) -> tuple[int, int, int]:
     """Return the tag, start and end of the DER element at `offset` (X.690 8.1)."""
-    if data[place] & 0x1F == 0x1F:
+    if data[offset] & 0x1F == 0x1F:
         # OpenSSL accepts a tag of several bytes, so misreading one could lead to a decoy key.
         raise ValueError("multi-byte tags are not valid in certificates")
-    size, start = data[place + 1], place + 2
+    size, start = data[offset + 1], offset + 2
     if size >= 0x80:
         length = size & 0x7F
         if not 1 <= length <= 4:
@@ -80,4 +80,4 @@ def _element(data: bytes, place: int) -> tuple[int, int, int]:
         size, start = int.from_bytes(data[start : start + length], "big"), start + length
     if start + size > len(data):
         raise ValueError("an element is longer than its certificate")
-    return data[place], start, start + size
+    return data[offset], start, start + size

@@ -17,14 +17,14 @@ from typing import Final, TypeVar
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
-THREADS: Final = 32
+MAX_LOOKUP_THREADS: Final = 32
 """Maximum concurrent lookups. Each blocks a thread, for tens of seconds if DNS is unreachable."""
-LOOKUPS_OF_OWNER: Final = 2
-NAMES_OF_OWNER: Final = 4
+MAX_LOOKUPS_PER_OWNER: Final = 2
+MAX_NAMES_PER_OWNER: Final = 4
 """Maximum cached names per owner, and also the maximum queued or running lookups."""
-ADDRESSES: Final = 16
+MAX_ADDRESSES_PER_NAME: Final = 16
 """Maximum cached addresses per name."""
-OWNERS: Final = 50_000
+MAX_OWNERS: Final = 50_000
 FRESH_SECONDS: Final = 10.0
 """How long a result is used before the name is looked up again."""
 RETRY_SECONDS: Final = 1.0
@@ -45,10 +45,10 @@ def system_lookup(name: str) -> tuple[str, ...]:
         # RFC 6761 6.3: these names mean loopback, but not every system resolver knows that.
         return ("127.0.0.1",)
     try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except UnicodeError:
         raise socket.gaierror(socket.EAI_NONAME, "not a valid DNS name") from None
-    return tuple(dict.fromkeys(str(entry[4][0]) for entry in found))[:ADDRESSES]
+    return tuple(dict.fromkeys(str(entry[4][0]) for entry in results))[:MAX_ADDRESSES_PER_NAME]
 
 
 @dataclass(slots=True)
@@ -56,19 +56,19 @@ class _Name:
     """The cached addresses of a name. `proven` is the one that was verified last."""
 
     answer: tuple[str, ...]
-    looked_up: float
+    resolved_at: float
     proven: str = ""
     failed: set[str] = field(default_factory=set)
 
     def fresh(self, now: float) -> bool:
         """Return whether the addresses can be used without another lookup."""
-        return now < self.looked_up + (RETRY_SECONDS if self.failed else FRESH_SECONDS)
+        return now < self.resolved_at + (RETRY_SECONDS if self.failed else FRESH_SECONDS)
 
     def addresses(self, *, proven: bool) -> tuple[str, ...]:
         """Return the addresses, with recently failed addresses last."""
-        former = proven and self.proven and self.proven not in self.answer
-        every = (*self.answer, self.proven) if former else self.answer
-        return tuple(sorted(every, key=self.failed.__contains__))
+        include_proven = proven and self.proven and self.proven not in self.answer
+        candidates = (*self.answer, self.proven) if include_proven else self.answer
+        return tuple(sorted(candidates, key=self.failed.__contains__))
 
 
 @dataclass(slots=True, eq=False)
@@ -100,10 +100,10 @@ class CachingResolver:
 
     def __init__(
         self,
-        threads: int = THREADS,
+        threads: int = MAX_LOOKUP_THREADS,
         lookup: Lookup = system_lookup,
         *,
-        names_per_owner: int = NAMES_OF_OWNER,
+        names_per_owner: int = MAX_NAMES_PER_OWNER,
     ) -> None:
         self._threads = threads
         self._names_per_owner = names_per_owner
@@ -123,70 +123,70 @@ class CachingResolver:
         """
         if is_address(name):
             return (name,)
-        own = self._owner(owner or name)
-        known = own.names.get(name)
-        if known is None:
-            lookup = own.lookups.get(name) or self._look_up(own, name)
+        owner_state = self._owner(owner or name)
+        entry = owner_state.names.get(name)
+        if entry is None:
+            lookup = owner_state.lookups.get(name) or self._look_up(owner_state, name)
             await asyncio.wait({lookup.done})
-            known = own.names.get(name)
-            if known is None:
+            entry = owner_state.names.get(name)
+            if entry is None:
                 raise lookup.error or socket.gaierror(socket.EAI_NONAME, "it has no address")
-        elif name not in own.lookups and not known.fresh(time.monotonic()):
+        elif name not in owner_state.lookups and not entry.fresh(time.monotonic()):
             # Only the caller that starts the refresh waits, so a DNS outage does not delay the
             # others.
-            await asyncio.wait({self._look_up(own, name).done}, timeout=REFRESH_SECONDS)
-        return known.addresses(proven=proven)
+            await asyncio.wait({self._look_up(owner_state, name).done}, timeout=REFRESH_SECONDS)
+        return entry.addresses(proven=proven)
 
     async def connect(
-        self, make: Callable[[], P], name: str, port: int, tls: ssl.SSLContext | None = None
+        self, factory: Callable[[], P], name: str, port: int, tls: ssl.SSLContext | None = None
     ) -> tuple[asyncio.Transport, P]:
         """Try each of a name's addresses until a connection succeeds. Raises OSError."""
         loop = asyncio.get_running_loop()
-        found = await self.resolve(name)
-        for place, ip in enumerate(found, 1):
+        results = await self.resolve(name)
+        for attempt, ip in enumerate(results, 1):
             try:
-                made = await loop.create_connection(
-                    make, ip, port, ssl=tls, server_hostname=None if tls is None else name
+                connection = await loop.create_connection(
+                    factory, ip, port, ssl=tls, server_hostname=None if tls is None else name
                 )
             except BaseException as error:  # includes cancellation by the caller's timeout
                 self.reject(name, ip)
-                if place == len(found) or not isinstance(error, OSError):
+                if attempt == len(results) or not isinstance(error, OSError):
                     raise
             else:
                 self.accept(name, ip)
-                return made
+                return connection
         raise AssertionError("a name has at least one address")
 
     def accept(self, name: str, ip: str, owner: str = "", *, proven: bool = False) -> None:
         """Record a successful connection to an address. `proven`: the peer proved its key."""
-        known = self._known(name, owner)
-        if known is not None:
-            known.failed.discard(ip)
+        entry = self._cached(name, owner)
+        if entry is not None:
+            entry.failed.discard(ip)
             if proven:
-                known.proven = ip
+                entry.proven = ip
 
     def reject(self, name: str, ip: str, owner: str = "") -> None:
         """Record a failure at an address, so that the name is resolved again."""
-        known = self._known(name, owner)
-        if known is not None:
-            known.failed.add(ip)
-            if known.proven == ip:
-                known.proven = ""
+        entry = self._cached(name, owner)
+        if entry is not None:
+            entry.failed.add(ip)
+            if entry.proven == ip:
+                entry.proven = ""
 
-    def known(self, name: str, owner: str = "") -> tuple[str, ...]:
+    def cached_addresses(self, name: str, owner: str = "") -> tuple[str, ...]:
         """Return the cached addresses, the verified one first."""
-        known = self._known(name, owner)
-        if known is None:
+        cached_addresses = self._cached(name, owner)
+        if cached_addresses is None:
             return ()
-        return tuple(sorted(known.addresses(proven=True), key=lambda ip: ip != known.proven))
+        return tuple(sorted(cached_addresses.addresses(proven=True), key=lambda ip: ip != cached_addresses.proven))
 
     def learn(self, name: str, addresses: Iterable[str], owner: str = "") -> None:
         """Import addresses from another process's cache, unless the name is already cached."""
-        found = tuple(addresses)
-        if found and self._known(name, owner) is None:
-            own = self._owner(owner or name)
-            self._remember(own, name, found, float("-inf"))
-            own.names[name].proven = found[0]
+        results = tuple(addresses)
+        if results and self._cached(name, owner) is None:
+            owner_state = self._owner(owner or name)
+            self._remember(owner_state, name, results, float("-inf"))
+            owner_state.names[name].proven = results[0]
 
     # ---- cache ----
 
@@ -194,21 +194,21 @@ class CachingResolver:
         """Return an owner. If there are too many, the least recently used one is removed."""
         owner = self._owners.pop(key, None) or _Owner()
         self._owners[key] = owner
-        if len(self._owners) > OWNERS:
+        if len(self._owners) > MAX_OWNERS:
             del self._owners[next(iter(self._owners))]
         return owner
 
-    def _known(self, name: str, owner: str) -> _Name | None:
-        own = self._owners.get(owner or name)
-        return None if own is None else own.names.get(name)
+    def _cached(self, name: str, owner: str) -> _Name | None:
+        owner_state = self._owners.get(owner or name)
+        return None if owner_state is None else owner_state.names.get(name)
 
     def _remember(self, owner: _Owner, name: str, answer: tuple[str, ...], now: float) -> None:
-        known = owner.names.pop(name, None) or _Name(answer, now)
-        if set(answer) != set(known.answer):
-            known.failed.clear()
-        known.answer = answer
-        known.looked_up = now
-        owner.names[name] = known
+        entry = owner.names.pop(name, None) or _Name(answer, now)
+        if set(answer) != set(entry.answer):
+            entry.failed.clear()
+        entry.answer = answer
+        entry.resolved_at = now
+        owner.names[name] = entry
         if len(owner.names) > self._names_per_owner:
             del owner.names[next(iter(owner.names))]
 
@@ -217,24 +217,24 @@ class CachingResolver:
     def _look_up(self, owner: _Owner, name: str) -> _Pending:
         if len(owner.lookups) >= self._names_per_owner:
             # The owner has since moved on to other names, so drop its oldest queued lookup.
-            self._give_up(next(one for one in owner.lookups.values() if not one.running))
+            self._cancel(next(pending for pending in owner.lookups.values() if not pending.running))
         slow = bool(owner.lookups) or owner.mean_seconds >= SLOW_SECONDS
         done = asyncio.get_running_loop().create_future()
         lookup = owner.lookups[name] = _Pending(owner, name, slow, done)
         self._waiting[slow][lookup] = None
-        self._start_some()
+        self._start_queued()
         return lookup
 
-    def _give_up(self, lookup: _Pending) -> None:
+    def _cancel(self, lookup: _Pending) -> None:
         del self._waiting[lookup.slow][lookup]
-        self._end(lookup, (), socket.gaierror(socket.EAI_AGAIN, "too many names at once"))
+        self._complete(lookup, (), socket.gaierror(socket.EAI_AGAIN, "too many names at once"))
 
-    def _start_some(self) -> None:
-        for slow, most in ((False, self._threads), (True, self._threads // 2)):
-            while self._running[slow] < most and sum(self._running.values()) < self._threads:
+    def _start_queued(self) -> None:
+        for slow, limit in ((False, self._threads), (True, self._threads // 2)):
+            while self._running[slow] < limit and sum(self._running.values()) < self._threads:
                 # This skips fewer than `names_per_owner` lookups of each busy owner.
-                free = (x for x in self._waiting[slow] if x.owner.running < LOOKUPS_OF_OWNER)
-                lookup = next(free, None)
+                eligible = (x for x in self._waiting[slow] if x.owner.running < MAX_LOOKUPS_PER_OWNER)
+                lookup = next(eligible, None)
                 if lookup is None:
                     break
                 del self._waiting[slow][lookup]
@@ -247,43 +247,43 @@ class CachingResolver:
         loop = asyncio.get_running_loop()
 
         def run() -> None:
-            found: tuple[str, ...] = ()
-            error, began = None, time.monotonic()
+            results: tuple[str, ...] = ()
+            error, started_at = None, time.monotonic()
             try:
-                found = self._lookup(lookup.name)
-            except Exception as fault:  # always complete the lookup, or its waiters would hang
-                error = fault if isinstance(fault, OSError) else OSError(str(fault))
-            seconds = time.monotonic() - began
+                results = self._lookup(lookup.name)
+            except Exception as failure:  # always complete the lookup, or its waiters would hang
+                error = failure if isinstance(failure, OSError) else OSError(str(failure))
+            seconds = time.monotonic() - started_at
             with contextlib.suppress(RuntimeError):  # the event loop may have closed
-                loop.call_soon_threadsafe(self._ran, lookup, seconds, found, error)
+                loop.call_soon_threadsafe(self._on_lookup_done, lookup, seconds, results, error)
 
         # Use a daemon thread per lookup instead of a pool, so that process exit does not wait.
         thread = threading.Thread(target=run, name="lookup", daemon=True)
-        before = threading.stack_size(STACK_BYTES)
+        previous_size = threading.stack_size(STACK_BYTES)
         try:
             thread.start()
         except RuntimeError as error:
-            loop.call_soon(self._ran, lookup, 0.0, (), OSError(str(error)))
+            loop.call_soon(self._on_lookup_done, lookup, 0.0, (), OSError(str(error)))
         finally:
-            threading.stack_size(before)
+            threading.stack_size(previous_size)
 
-    def _ran(
-        self, lookup: _Pending, seconds: float, found: tuple[str, ...], error: OSError | None
+    def _on_lookup_done(
+        self, lookup: _Pending, seconds: float, results: tuple[str, ...], error: OSError | None
     ) -> None:
         owner = lookup.owner
         owner.running -= 1
         owner.mean_seconds = (owner.mean_seconds + seconds) / 2
         self._running[lookup.slow] -= 1
-        self._end(lookup, found, error)
-        self._start_some()
+        self._complete(lookup, results, error)
+        self._start_queued()
 
-    def _end(self, lookup: _Pending, found: tuple[str, ...], error: OSError | None) -> None:
+    def _complete(self, lookup: _Pending, results: tuple[str, ...], error: OSError | None) -> None:
         owner, name = lookup.owner, lookup.name
         del owner.lookups[name]
-        if found:
-            self._remember(owner, name, found, time.monotonic())
+        if results:
+            self._remember(owner, name, results, time.monotonic())
         elif name in owner.names:
-            owner.names[name].looked_up = time.monotonic()
+            owner.names[name].resolved_at = time.monotonic()
         lookup.error = error
         lookup.done.set_result(None)
 

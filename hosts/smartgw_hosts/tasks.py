@@ -5,7 +5,7 @@ import contextlib
 from typing import Final
 
 
-async def end(*tasks: "asyncio.Task[object] | None") -> None:
+async def cancel_and_wait(*tasks: "asyncio.Task[object] | None") -> None:
     """Cancel the tasks and wait for them to finish, ignoring their errors and any None values."""
     running = [task for task in tasks if task is not None]
     for task in running:

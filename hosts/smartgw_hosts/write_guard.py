@@ -9,22 +9,22 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from smartgw_hosts.guard import (
-    DEPLOYMENT_FIELD,
-    GRACE,
+    DEPLOYMENT_HEADER,
+    LIST_GRACE_SECONDS,
     Accept,
     Guard,
     NotOwner,
-    app_of,
+    app_for_request,
     is_write,
 )
-from smartgw_hosts.ownership.source import ClustersSource, Listed, NoList, Without
+from smartgw_hosts.ownership.source import ClustersSource, FetchedList, ClusterListUnavailable, NoListReason
 from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-INTERVAL: Final = 5.0
+POLL_INTERVAL: Final = 5.0
 """Maximum seconds between polls. Jitter shortens each interval by up to 10%."""
-AGAIN: Final = 1.0
+MIN_POLL_INTERVAL: Final = 1.0
 """Minimum seconds between polls. A rejected write triggers an early poll, because its sender may
 have a newer list.
 """
@@ -57,7 +57,7 @@ class WriteGuard:
         self._sources = _sources(gateways, tls)
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self._told: object = None
+        self._logged_state: object = None
         self._log = RateLimitedLogger(60.0, _log)
 
     # ---- queries ----
@@ -80,41 +80,41 @@ class WriteGuard:
         Return True if this cluster is the owner, and False if the owner is unknown: then the write
         is allowed too. Raises NotOwner if it must not be processed here.
         """
-        judged = self._judge(app_id)
-        if isinstance(judged, NotOwner):
-            raise judged
-        return judged is Accept.SURE
+        verdict = self._check_app(app_id)
+        if isinstance(verdict, NotOwner):
+            raise verdict
+        return verdict is Accept.SURE
 
-    def judge(self, method: str, fields: Iterable[tuple[bytes, bytes]]) -> Accept | NotOwner:
+    def check_request(self, method: str, headers: Iterable[tuple[bytes, bytes]]) -> Accept | NotOwner:
         """Check an HTTP request based on its method and headers.
 
         Reads are always allowed, and so are model calls, whose apps have no owner.
         """
         if not is_write(method):
             return Accept.SURE
-        fields = [*fields]
-        if any(name.lower() == DEPLOYMENT_FIELD for name, _ in fields):
+        headers = [*headers]
+        if any(name.lower() == DEPLOYMENT_HEADER for name, _ in headers):
             return Accept.SURE
-        return self._judge(app_of(fields, self._apps()))
+        return self._check_app(app_for_request(headers, self._apps()))
 
-    def _judge(self, app_id: str | None) -> Accept | NotOwner:
-        judged = self._guard.judge(app_id, time.monotonic())
-        if isinstance(judged, NotOwner):
-            self._log(logging.WARNING, "refused", f"a write for {app_id!a} was refused: {judged}")
+    def _check_app(self, app_id: str | None) -> Accept | NotOwner:
+        verdict = self._guard.check(app_id, time.monotonic())
+        if isinstance(verdict, NotOwner):
+            self._log(logging.WARNING, "refused", f"a write for {app_id!a} was refused: {verdict}")
             self._wake.set()
-        elif judged is Accept.UNSURE and self._sources:
+        elif verdict is Accept.UNSURE and self._sources:
             text = (
                 f"a write for {app_id!a} was processed without knowing which cluster owns the app"
             )
             self._log(logging.WARNING, "unsure", text)
-        return judged
+        return verdict
 
     # ---- the list ----
 
     def start(self) -> None:
         """Start polling the cluster list in the background."""
         if self._sources:
-            self._task = asyncio.create_task(self._follow(), name="smartgw-host-clusters")
+            self._task = asyncio.create_task(self._poll_forever(), name="smartgw-host-clusters")
         else:
             _log.info(
                 "no gateway is configured for ownership checks, so this host accepts all writes"
@@ -123,57 +123,57 @@ class WriteGuard:
     async def stop(self) -> None:
         """Stop polling. The current list stays active."""
         task, self._task = self._task, None
-        await end(task)
+        await cancel_and_wait(task)
 
-    async def _follow(self) -> None:
+    async def _poll_forever(self) -> None:
         while True:
             try:
                 await self._poll()
             except Exception as error:
                 # Retry on the next poll. The grace period keeps running.
-                self._guard.failed()
+                self._guard.start_grace_period()
                 text = "failed to update the cluster list; retrying"
                 self._log(logging.ERROR, "fault", text, error=error)
-            await asyncio.sleep(AGAIN)
+            await asyncio.sleep(MIN_POLL_INTERVAL)
             try:
-                async with asyncio.timeout(INTERVAL * random.uniform(0.9, 1.0) - AGAIN):
+                async with asyncio.timeout(POLL_INTERVAL * random.uniform(0.9, 1.0) - MIN_POLL_INTERVAL):
                     await self._wake.wait()
             except TimeoutError:
                 pass
             self._wake.clear()
 
     async def _poll(self) -> None:
-        found: Without | None = None
+        no_list_reason: NoListReason | None = None
         for source in self._sources:
             try:
-                answer = await source.ask()
-                if isinstance(answer, Listed):
-                    if answer.age >= GRACE:
-                        raise NoList(f"its list was last confirmed {answer.age:g} s ago")
-                    self._guard.take(answer.clusters, time.monotonic(), answer.age)
-                    self._tell(answer.clusters.epoch, f"from {source.name}")
+                answer = await source.fetch()
+                if isinstance(answer, FetchedList):
+                    if answer.age >= LIST_GRACE_SECONDS:
+                        raise ClusterListUnavailable(f"its list was last confirmed {answer.age:g} s ago")
+                    self._guard.update(answer.clusters, time.monotonic(), answer.age)
+                    self._log_change(answer.clusters.epoch, f"from {source.name}")
                     return
-            except NoList as fault:
-                text = f"no list of clusters from {source.name}: {fault}"
+            except ClusterListUnavailable as error:
+                text = f"no list of clusters from {source.name}: {error}"
                 self._log(logging.WARNING, source.name, text)
             else:
-                found = found or answer
-        match found:
-            case Without.ALONE:
-                self._guard.alone()
-                self._tell(found, "there is none, this cluster is the only one")
-            case Without.UNKNOWN:
-                self._guard.forget()
-                self._tell(found, "the gateways have none, so no write is refused")
+                no_list_reason = no_list_reason or answer
+        match no_list_reason:
+            case NoListReason.ALONE:
+                self._guard.set_standalone()
+                self._log_change(no_list_reason, "there is none, this cluster is the only one")
+            case NoListReason.UNKNOWN:
+                self._guard.clear()
+                self._log_change(no_list_reason, "the gateways have none, so no write is refused")
             case None:
-                self._guard.failed()
-                self._told = None
+                self._guard.start_grace_period()
+                self._logged_state = None
 
-    def _tell(self, what: object, text: str) -> None:
-        if what != self._told:
-            self._told = what
-            shown = f" {what}" if isinstance(what, str) else ""
-            _log.info("list of clusters%s: %s", shown, text)
+    def _log_change(self, state: object, text: str) -> None:
+        if state != self._logged_state:
+            self._logged_state = state
+            suffix = f" {state}" if isinstance(state, str) else ""
+            _log.info("list of clusters%s: %s", suffix, text)
 
 
 def _sources(gateways: Sequence[str], tls: ssl.SSLContext | None) -> tuple[ClustersSource, ...]:

@@ -47,7 +47,7 @@ def main(argv: Sequence[str]) -> int:
         verify(args.folder)
         verdict, report = gate.check(args.folder, args.database, accepted, today)
         print(report, end="")
-        folder = file_away(args.folder, verdict, report)
+        folder = file_report(args.folder, verdict, report)
     except subprocess.CalledProcessError as error:
         print(f"{error.stdout or ''}{error.stderr or ''}"[-4000:], file=sys.stderr)
         print(f"release: failed: {shlex.join(map(str, error.cmd))}", file=sys.stderr)
@@ -91,7 +91,7 @@ def build(pythons: Sequence[str], base: str | None, dist: Path) -> Path:
             artifacts.image(partial(call, "buildah"), source, base, version, out)
         (out / SUMS).write_text(record.checksums(record.hash_files(out, out)))
         dist.mkdir(parents=True, exist_ok=True)
-        return Path(shutil.move(out, _free(dist, f"{version}-{gate.Verdict.UNCHECKED}")))
+        return Path(shutil.move(out, _unused_path(dist, f"{version}-{gate.Verdict.UNCHECKED}")))
 
 
 def verify(folder: Path) -> None:
@@ -104,7 +104,7 @@ def verify(folder: Path) -> None:
         raise ValueError(f"{folder}: not as built: {', '.join(sorted(changed))}")
 
 
-def file_away(folder: Path, verdict: gate.Verdict, report: str) -> Path:
+def file_report(folder: Path, verdict: gate.Verdict, report: str) -> Path:
     """Prepend the report to earlier reports, and rename the candidate after its verdict.
 
     A release keeps its name, because other things may refer to it.
@@ -118,10 +118,10 @@ def file_away(folder: Path, verdict: gate.Verdict, report: str) -> Path:
     release = folder.with_name(version)
     if verdict is gate.Verdict.PASSED and not release.exists():
         return folder.rename(release)
-    return folder.rename(_free(folder.parent, f"{version}-{verdict}"))
+    return folder.rename(_unused_path(folder.parent, f"{version}-{verdict}"))
 
 
-def _free(dist: Path, name: str) -> Path:
+def _unused_path(dist: Path, name: str) -> Path:
     return next(path for number in count(1) if not (path := dist / f"{name}-{number}").exists())
 
 

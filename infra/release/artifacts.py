@@ -29,8 +29,8 @@ COMPONENTS = "usr/share/smartgw/components.cdx.json"
 def call(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
     """Run a program and return its output."""
     environment = {**os.environ, **(env or {})}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
-    return done.stdout.strip()
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    return result.stdout.strip()
 
 
 def environment(python: str, folder: Path, *install: str | Path) -> Path:
@@ -60,10 +60,10 @@ class Builder:
         return [*out.iterdir()]
 
     def _build(self, kind: str, source: Path, out: Path, *, compiled: bool) -> Path:
-        with tempfile.TemporaryDirectory() as made:
-            options = (kind, "--no-isolation", "--outdir", made, source)
+        with tempfile.TemporaryDirectory() as output_dir:
+            options = (kind, "--no-isolation", "--outdir", output_dir, source)
             call(self._python, "-m", "build", *options, env={"SMARTGW_COMPILE": f"{compiled:d}"})
-            (file,) = Path(made).iterdir()
+            (file,) = Path(output_dir).iterdir()
             return Path(shutil.move(file, out / file.name))
 
 
@@ -86,7 +86,7 @@ def requirements(source: Path) -> str:
     groups = (project["dependencies"], *map(project["optional-dependencies"].get, EXTRAS))
     needed = [Requirement(line) for group in groups for line in group]
     for package in needed:
-        needed += [one for one in _dependencies(package) if one not in needed]
+        needed += [dependency for dependency in _dependencies(package) if dependency not in needed]
     names = {canonicalize_name(package.name) for package in needed}
     entries = re.findall(r"(?m)^(\S+)(==.+\n(?: .+\n)+)", (source / LOCK).read_text())
     return "".join(name + rest for name, rest in entries if name in names)
@@ -109,15 +109,15 @@ def components(builder: Builder, source: Path, wheel: Path, out: Path) -> None:
     (out / "requirements.txt").write_text(pins)
     with tempfile.TemporaryDirectory() as work:
         # Strip markers, so that the gate also scans packages for other Python versions.
-        every = Path(work, "every.txt")
-        every.write_text(re.sub(r";[^\\]+", "", pins))
-        wheels = builder.locked_wheels(every, Path(work, "wheels"))
+        all_pins = Path(work, "every.txt")
+        all_pins.write_text(re.sub(r";[^\\]+", "", pins))
+        wheels = builder.locked_wheels(all_pins, Path(work, "wheels"))
         # This fails if the list lacks a package.
-        whole = f"{wheel}[{','.join(EXTRAS)}]"
-        python = environment(sys.executable, Path(work), "--no-index", whole, *wheels)
+        with_extras = f"{wheel}[{','.join(EXTRAS)}]"
+        python = environment(sys.executable, Path(work), "--no-index", with_extras, *wheels)
         call(python, "-m", "pip", "uninstall", "--yes", "pip", "setuptools")
-        bill = call(python, "-I", source / "infra/release/components.py")
-    (out / "components.cdx.json").write_text(bill + "\n")
+        sbom = call(python, "-I", source / "infra/release/components.py")
+    (out / "components.cdx.json").write_text(sbom + "\n")
 
 
 def image(buildah: Callable[..., str], source: Path, base: str, version: str, out: Path) -> str:
@@ -146,8 +146,8 @@ def image(buildah: Callable[..., str], source: Path, base: str, version: str, ou
     container = buildah("from", "--pull-never", name)
     try:
         read = f"print(open('/{COMPONENTS}').read())"
-        bill = buildah("run", container, "--", "python", "-c", read)
+        sbom = buildah("run", container, "--", "python", "-c", read)
     finally:
         buildah("rm", container)
-    (out / "image.cdx.json").write_text(bill + "\n")
+    (out / "image.cdx.json").write_text(sbom + "\n")
     return name

@@ -44,10 +44,10 @@ class BuildHook(BuildHookInterface):  # type: ignore[type-arg]
         tools = {"hatchling": metadata.version("hatchling")}
         if self._compiles():
             self.app.display_waiting("compiling the data path takes a few minutes ...")
-            compiler.build(work / native.LIBRARY / native.place().name)
+            compiler.build(work / native.LIBRARY / native.build_dir().name)
             tools |= compiler.versions()
             build_data.update(pure_python=False, tag=wheel_tag(work))
-        built = replace(record.of_source(), compiled=record.hash_files(work, work), tools=tools)
+        built = replace(record.from_source(), compiled=record.hash_files(work, work), tools=tools)
         (work / record.RECORD).parent.mkdir(parents=True)
         (work / record.RECORD).write_text(built.as_json())
         for name in (*sorted(built.compiled), record.RECORD):
@@ -65,7 +65,7 @@ class BuildHook(BuildHookInterface):  # type: ignore[type-arg]
             return wanted == "1"
         if not Path(self.root, "PKG-INFO").exists():
             return False
-        if missing := compiler.missing():
+        if missing := compiler.missing_prerequisite():
             self.app.display_warning(f"the data path is not compiled: {missing}")
         return not missing
 

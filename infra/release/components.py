@@ -20,10 +20,10 @@ Component = dict[str, Any]
 PROJECT = "smart-gateway"
 
 
-def bill(components: Iterable[Component]) -> dict[str, Any]:
+def build_sbom(components: Iterable[Component]) -> dict[str, Any]:
     """Return the document for this installation."""
-    built = record.of_source()
-    own = {
+    built = record.from_source()
+    project = {
         "type": "application",
         "name": PROJECT,
         "version": metadata.version(PROJECT),
@@ -34,7 +34,7 @@ def bill(components: Iterable[Component]) -> dict[str, Any]:
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",
         "version": 1,
-        "metadata": {"component": own},
+        "metadata": {"component": project},
         "components": sorted(components, key=lambda component: component["purl"]),
     }
 
@@ -47,7 +47,7 @@ def python_packages() -> Iterator[Component]:
             yield _component("pypi", name, package.version, _python_licenses(package.metadata))
 
 
-def page_libraries() -> Iterator[Component]:
+def dashboard_libraries() -> Iterator[Component]:
     """Yield the third-party JavaScript libraries bundled with the dashboard."""
     table = (record.ROOT / "smartgw/features/dashboard/files/README.md").read_text()
     for name, version, license in re.findall(r"^\| (\S+) \| ([\d.]+) \| ([^,]+),", table, re.M):
@@ -79,8 +79,8 @@ def _python_licenses(fields: metadata.PackageMetadata) -> list[Any]:
         return [{"expression": expressions[0]}]
     # Some packages have the whole text in `License`.
     names = [name for name in fields.get_all("License") or () if 0 < len(name) < 80]
-    classifiers = [one for one in fields.get_all("Classifier") or () if one.startswith("License")]
-    return _named(names or [one.rpartition(" :: ")[2] for one in classifiers])
+    classifiers = [classifier for classifier in fields.get_all("Classifier") or () if classifier.startswith("License")]
+    return _named(names or [classifier.rpartition(" :: ")[2] for classifier in classifiers])
 
 
 def _debian_licenses(root: Path, name: str) -> list[Any]:
@@ -99,5 +99,5 @@ def _properties(**values: str) -> list[dict[str, str]]:
 
 
 if __name__ == "__main__":
-    of_image = debian_packages(Path(sys.argv[1])) if sys.argv[1:] else ()
-    print(json.dumps(bill([*python_packages(), *page_libraries(), *of_image]), indent=1))
+    image_packages = debian_packages(Path(sys.argv[1])) if sys.argv[1:] else ()
+    print(json.dumps(build_sbom([*python_packages(), *dashboard_libraries(), *image_packages]), indent=1))

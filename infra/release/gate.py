@@ -24,7 +24,7 @@ RATINGS = {"LOW": 0.1, "MODERATE": 4.0, "MEDIUM": 4.0, "HIGH": HIGH, "CRITICAL":
 """The lowest score for each severity label, for advisories that have only a label."""
 DATABASE_DAYS = 7
 SCAN_SECONDS = 600
-UNSEEN = "not checked: what packages have built in, such as NATS, Valkey and nghttp2"
+NOT_CHECKED_NOTE = "not checked: what packages have built in, such as NATS, Valkey and nghttp2"
 
 
 class Package(NamedTuple):
@@ -64,14 +64,14 @@ class Finding:
     accepted: str | None
 
     @property
-    def stops(self) -> bool:
+    def blocks_release(self) -> bool:
         return not self.accepted and (self.score is None or self.score >= HIGH)
 
     def __str__(self) -> str:
         rating = "not rated" if self.score is None else f"score {self.score}"
         line = f"{self.package.name} {self.package.version}: {', '.join(self.ids)}, {rating}"
         reason = f"; accepted: {self.accepted}" if self.accepted else ""
-        return f"{'STOPS' if self.stops else 'noted'}  {line}{reason}"
+        return f"{'STOPS' if self.blocks_release else 'noted'}  {line}{reason}"
 
 
 def check(
@@ -81,20 +81,20 @@ def check(
 
     `database` is a local copy of OSV. Without it, the scanner queries the online service.
     """
-    bills = (json.loads(path.read_bytes()) for path in folder.glob("*.cdx.json"))
-    packages = {_package(component) for bill in bills for component in bill["components"]}
+    sboms = (json.loads(path.read_bytes()) for path in folder.glob("*.cdx.json"))
+    packages = {_package(component) for sbom in sboms for component in sbom["components"]}
     try:
         exports = [*_exports(database, packages, today)] if database else []
         found = findings(packages, _scan(packages | _controls(packages), database), accepted)
     except Unchecked as error:
         return Verdict.UNCHECKED, f"unchecked on {today}: {error}\n"
-    stopping = sum(finding.stops for finding in found)
-    verdict = Verdict.REFUSED if stopping else Verdict.PASSED
+    blocking = sum(finding.blocks_release for finding in found)
+    verdict = Verdict.REFUSED if blocking else Verdict.PASSED
     summary = (
         f"{verdict} on {today} by {'a local copy of OSV' if database else 'OSV'}: "
-        f"{len(packages)} components, {stopping} of {len(found)} findings stop it"
+        f"{len(packages)} components, {blocking} of {len(found)} findings stop it"
     )
-    lines = (summary, *sorted(map(str, found)), *exports, UNSEEN)
+    lines = (summary, *sorted(map(str, found)), *exports, NOT_CHECKED_NOTE)
     return verdict, "\n".join(lines) + "\n"
 
 
@@ -115,7 +115,7 @@ def findings(
             )
     if skipped := sorted(package.name for package in packages if package not in entries):
         raise Unchecked(f"the scanner skipped {', '.join(skipped)}")
-    return [one for package in packages for one in _findings(package, entries[package], accepted)]
+    return [item for package in packages for item in _findings(package, entries[package], accepted)]
 
 
 def read_accepted(text: str, today: date) -> dict[str, str]:
@@ -134,13 +134,13 @@ def read_accepted(text: str, today: date) -> dict[str, str]:
 def _findings(
     package: Package, entry: Mapping[str, Any], accepted: Mapping[str, str]
 ) -> Iterator[Finding]:
-    words = {
+    severities = {
         advisory["id"]: advisory.get("database_specific", {}).get("severity")
         for advisory in entry.get("vulnerabilities", ())
     }
     for group in entry.get("groups", ()):
         ids = tuple(sorted({*group["ids"], *(group.get("aliases") or ())}))
-        scores = [RATINGS[words[name]] for name in ids if words.get(name) in RATINGS]
+        scores = [RATINGS[severities[name]] for name in ids if severities.get(name) in RATINGS]
         if group.get("max_severity"):
             scores.append(float(group["max_severity"]))
         reason = next((accepted[name] for name in ids if name in accepted), None)
@@ -151,8 +151,8 @@ def _package(component: Mapping[str, Any]) -> Package:
     kind = component["purl"].removeprefix("pkg:").partition("/")[0]
     if kind != "deb":
         return Package("PyPI" if kind == "pypi" else kind, component["name"], component["version"])
-    told = {one["name"].removeprefix("smartgw:"): one["value"] for one in component["properties"]}
-    return Package(f"Debian:{told['debian']}", told["source_name"], told["source_version"])
+    properties = {item["name"].removeprefix("smartgw:"): item["value"] for item in component["properties"]}
+    return Package(f"Debian:{properties['debian']}", properties["source_name"], properties["source_version"])
 
 
 def _controls(packages: Collection[Package]) -> set[Package]:
@@ -173,7 +173,7 @@ def _exports(database: Path, packages: Collection[Package], today: date) -> Iter
         # Read every advisory: the scanner skips corrupt ones, and file times are unreliable.
         try:
             with zipfile.ZipFile(file) as export:
-                days = [json.loads(export.read(one))["modified"][:10] for one in export.namelist()]
+                days = [json.loads(export.read(item))["modified"][:10] for item in export.namelist()]
             newest = date.fromisoformat(max(days))
         except (zipfile.BadZipFile, zlib.error, ValueError, KeyError, TypeError) as error:
             raise Unchecked(f"{file} is empty or damaged: {error}") from None
@@ -195,7 +195,7 @@ def _scan(packages: Collection[Package], database: Path | None) -> Any:
         file.write_text(json.dumps({"results": [{"packages": listed}]}))
         command.append(f"--lockfile=osv-scanner:{file}")
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 command, env=environment, capture_output=True, text=True, timeout=SCAN_SECONDS
             )
         except FileNotFoundError:
@@ -203,7 +203,7 @@ def _scan(packages: Collection[Package], database: Path | None) -> Any:
         except subprocess.TimeoutExpired:
             raise Unchecked(f"osv-scanner gave no answer within {SCAN_SECONDS} s") from None
     # Exit code 1 means that vulnerabilities were found.
-    if done.returncode not in (0, 1) or not done.stdout.startswith("{"):
-        said = done.stderr.strip().rpartition("\n")[2]
-        raise Unchecked(f"the database is out of reach, or osv-scanner has failed: {said}")
-    return json.loads(done.stdout)
+    if process.returncode not in (0, 1) or not process.stdout.startswith("{"):
+        last_error = process.stderr.strip().rpartition("\n")[2]
+        raise Unchecked(f"the database is out of reach, or osv-scanner has failed: {last_error}")
+    return json.loads(process.stdout)

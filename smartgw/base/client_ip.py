@@ -6,21 +6,21 @@ from typing import Final
 
 # IPv6 prefixes that embed an IPv4 address: IPv4-mapped (RFC 4291 2.5.5.2) and NAT64 (RFC 6052 2.1,
 # RFC 8215). The address is taken from the last 32 bits, as in the recommended /96 layout.
-_HOLDING_IPV4: Final = (
+_IPV4_EMBEDDING_PREFIXES: Final = (
     (0xFFFF, 96),
     (0x64_FF9B << 64, 96),
     (0x64_FF9B_0001, 48),
 )
 
 
-def ip_of(address: str) -> IPv4Address | IPv6Address | None:
+def parse_client_ip(address: str) -> IPv4Address | IPv6Address | None:
     """Parse a client's IP address, unwrapping embedded IPv4. Return None if it is invalid."""
     try:
         ip = ip_address(address.partition("%")[0])
     except ValueError:
         return None
     if isinstance(ip, IPv6Address):
-        for prefix, bits in _HOLDING_IPV4:
+        for prefix, bits in _IPV4_EMBEDDING_PREFIXES:
             if int(ip) >> (128 - bits) == prefix:
                 return IPv4Address(int(ip) & 0xFFFF_FFFF)
     return ip
@@ -30,14 +30,14 @@ _PREFIX_BITS: Final = 48
 """The largest IPv6 prefix that a single customer is normally assigned (RFC 6177)."""
 
 
-def caller_of(address: str) -> str:
+def client_ip_key(address: str) -> str:
     """Return the rate limit key for an address: the IPv4 address, or the /48 for IPv6.
 
     Any other string, such as the path of a Unix socket, is returned unchanged.
     """
     if ":" not in address:
         return address
-    ip = ip_of(address)
+    ip = parse_client_ip(address)
     if not isinstance(ip, IPv6Address):
         return address if ip is None else str(ip)
     shift = 128 - _PREFIX_BITS

@@ -10,15 +10,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from smartgw_hosts.http.syntax import members
+from smartgw_hosts.http.syntax import split_header_list
 
 
-def counted(number: int, what: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     """Return a number with a noun, such as "1 request" or "6,000 requests"."""
-    return f"{number:,} {what}" if number == 1 else f"{number:,} {what}s"
+    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
-class Fault(StrEnum):
+class ErrorSource(StrEnum):
     """The party that caused an error, used as a metric label."""
 
     DOWNSTREAM = "downstream"
@@ -95,7 +95,7 @@ class Reason(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class ErrorAnswer:
+class ErrorSpec:
     """Describes the error response for a `Reason`.
 
     Attributes:
@@ -109,471 +109,471 @@ class ErrorAnswer:
 
     status: int
     phrase: str
-    fault: Fault
+    source: ErrorSource
     error: str | None
     text: str
     close: bool = False
 
 
-_D, _U, _P, _I = Fault.DOWNSTREAM, Fault.UPSTREAM, Fault.PEER, Fault.INTERNAL
+_DOWNSTREAM, _UPSTREAM, _PEER, _INTERNAL = ErrorSource.DOWNSTREAM, ErrorSource.UPSTREAM, ErrorSource.PEER, ErrorSource.INTERNAL
 
 # After a rejected message, the start of the next message is unknown, so the connection is closed
 # (RFC 9112 9.6).
-ANSWERS: dict[Reason, ErrorAnswer] = {
-    Reason.BAD_REQUEST: ErrorAnswer(
+ERROR_SPECS: dict[Reason, ErrorSpec] = {
+    Reason.BAD_REQUEST: ErrorSpec(
         status=400,
         phrase="Bad Request",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The request is malformed.",
         close=True,
     ),
-    Reason.BAD_HOSTNAME: ErrorAnswer(
+    Reason.BAD_HOSTNAME: ErrorSpec(
         status=400,
         phrase="Bad Request",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The Host header is missing or invalid.",
         close=True,
     ),
-    Reason.URI_TOO_LONG: ErrorAnswer(
+    Reason.URI_TOO_LONG: ErrorSpec(
         status=414,
         phrase="URI Too Long",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The request URL is too long.",
         close=True,
     ),
-    Reason.HEADERS_TOO_LARGE: ErrorAnswer(
+    Reason.HEADERS_TOO_LARGE: ErrorSpec(
         status=431,
         phrase="Request Header Fields Too Large",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The request headers are too large.",
         close=True,
     ),
-    Reason.EXPECTATION_FAILED: ErrorAnswer(
+    Reason.EXPECTATION_FAILED: ErrorSpec(
         status=417,
         phrase="Expectation Failed",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The Expect header is not supported with any value other than 100-continue.",
         close=True,
     ),
-    Reason.VERSION_NOT_SUPPORTED: ErrorAnswer(
+    Reason.VERSION_NOT_SUPPORTED: ErrorSpec(
         status=505,
         phrase="HTTP Version Not Supported",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The HTTP version is not supported; use HTTP/1.1 or HTTP/1.0.",
         close=True,
     ),
     # A CONNECT body or tunnel could follow, so close the connection after rejecting the request.
-    Reason.METHOD_NOT_ALLOWED: ErrorAnswer(
+    Reason.METHOD_NOT_ALLOWED: ErrorSpec(
         status=405,
         phrase="Method Not Allowed",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="The CONNECT and TRACE methods are not allowed.",
         close=True,
     ),
-    Reason.REQUEST_TIMEOUT: ErrorAnswer(
+    Reason.REQUEST_TIMEOUT: ErrorSpec(
         status=408,
         phrase="Request Timeout",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The gateway timed out waiting for the request.",
         close=True,
     ),
     # Only appears in logs, because a client that has stopped reading cannot receive an error.
-    Reason.CLIENT_STALLED: ErrorAnswer(
+    Reason.CLIENT_STALLED: ErrorSpec(
         status=408,
         phrase="Request Timeout",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The client did not read the response in time.",
         close=True,
     ),
-    Reason.HTTPS_REQUIRED: ErrorAnswer(
+    Reason.HTTPS_REQUIRED: ErrorSpec(
         status=308,
         phrase="Permanent Redirect",
-        fault=_D,
+        source=_DOWNSTREAM,
         error=None,
         text="This site is served over HTTPS.",
     ),
-    Reason.MISDIRECTED: ErrorAnswer(
+    Reason.MISDIRECTED: ErrorSpec(
         status=421,
         phrase="Misdirected Request",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text=(
             "This connection's certificate does not cover the requested hostname; open a new "
             "connection."
         ),
     ),
-    Reason.UNKNOWN_HOST: ErrorAnswer(
+    Reason.UNKNOWN_HOST: ErrorSpec(
         status=404,
         phrase="Not Found",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="destination_not_found",
         text="No app is configured for this hostname; check the spelling.",
     ),
-    Reason.APP_NOT_SPECIFIED: ErrorAnswer(
+    Reason.APP_NOT_SPECIFIED: ErrorSpec(
         status=400,
         phrase="Bad Request",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The request does not specify a tenant and an app.",
     ),
-    Reason.RESERVED_PATH: ErrorAnswer(
+    Reason.RESERVED_PATH: ErrorSpec(
         status=404,
         phrase="Not Found",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="This path is reserved by the gateway.",
     ),
-    Reason.NO_ROUTE: ErrorAnswer(
+    Reason.NO_ROUTE: ErrorSpec(
         status=404,
         phrase="Not Found",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="destination_not_found",
         text="No route matches this request.",
     ),
-    Reason.ROUTE_METHOD_NOT_ALLOWED: ErrorAnswer(
+    Reason.ROUTE_METHOD_NOT_ALLOWED: ErrorSpec(
         status=405,
         phrase="Method Not Allowed",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="This method is not allowed for the requested path.",
     ),
-    Reason.AMBIGUOUS_PATH: ErrorAnswer(
+    Reason.AMBIGUOUS_PATH: ErrorSpec(
         status=400,
         phrase="Bad Request",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The request path is ambiguous; send a normalized path.",
     ),
-    Reason.IP_DENIED: ErrorAnswer(
+    Reason.IP_DENIED: ErrorSpec(
         status=403,
         phrase="Forbidden",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="Access from your IP address is not allowed.",
     ),
-    Reason.PASSWORD_REQUIRED: ErrorAnswer(
+    Reason.PASSWORD_REQUIRED: ErrorSpec(
         status=401,
         phrase="Unauthorized",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="A username and password are required.",
     ),
-    Reason.UNAUTHORIZED: ErrorAnswer(
+    Reason.UNAUTHORIZED: ErrorSpec(
         status=401,
         phrase="Unauthorized",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="This app requires a valid API key or token.",
     ),
-    Reason.CREDENTIAL_EXPIRED: ErrorAnswer(
+    Reason.CREDENTIAL_EXPIRED: ErrorSpec(
         status=401,
         phrase="Unauthorized",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="The key or token has expired.",
     ),
-    Reason.CREDENTIAL_REVOKED: ErrorAnswer(
+    Reason.CREDENTIAL_REVOKED: ErrorSpec(
         status=401,
         phrase="Unauthorized",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="The key has been revoked.",
     ),
-    Reason.NOT_ALLOWED: ErrorAnswer(
+    Reason.NOT_ALLOWED: ErrorSpec(
         status=403,
         phrase="Forbidden",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="The key or token does not have permission for this request.",
     ),
-    Reason.ISSUER_UNAVAILABLE: ErrorAnswer(
+    Reason.ISSUER_UNAVAILABLE: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="proxy_internal_error",
         text="The token cannot be verified because the issuer's signing keys are unavailable.",
     ),
-    Reason.ACCESS_POLICY_STALE: ErrorAnswer(
+    Reason.ACCESS_POLICY_STALE: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="proxy_internal_error",
         text="The gateway cannot determine this app's access policy right now.",
     ),
-    Reason.UNKNOWN_OPERATION: ErrorAnswer(
+    Reason.UNKNOWN_OPERATION: ErrorSpec(
         status=404,
         phrase="Not Found",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="destination_not_found",
         text="This app does not support the requested operation.",
     ),
-    Reason.INVALID_REQUEST_BODY: ErrorAnswer(
+    Reason.INVALID_REQUEST_BODY: ErrorSpec(
         status=400,
         phrase="Bad Request",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="The request is invalid.",
     ),
-    Reason.MODEL_NOT_FOUND: ErrorAnswer(
+    Reason.MODEL_NOT_FOUND: ErrorSpec(
         status=404,
         phrase="Not Found",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="destination_not_found",
         text="The requested model does not exist.",
     ),
-    Reason.RESPONSE_NOT_FOUND: ErrorAnswer(
+    Reason.RESPONSE_NOT_FOUND: ErrorSpec(
         status=404,
         phrase="Not Found",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="destination_not_found",
         text="No response with this id exists for this caller.",
     ),
-    Reason.RESPONSE_UNAVAILABLE: ErrorAnswer(
+    Reason.RESPONSE_UNAVAILABLE: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_U,
+        source=_UPSTREAM,
         error="destination_unavailable",
         text="The host that stores this response is unavailable. Try again later, or send the "
         "whole conversation as input without previous_response_id.",
     ),
-    Reason.COMPRESSED_BODY: ErrorAnswer(
+    Reason.COMPRESSED_BODY: ErrorSpec(
         status=415,
         phrase="Unsupported Media Type",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_error",
         text="Compressed request bodies are not supported; send the request uncompressed.",
     ),
-    Reason.OVER_BUDGET: ErrorAnswer(
+    Reason.OVER_BUDGET: ErrorSpec(
         status=400,
         phrase="Bad Request",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="The request exceeds the entire budget; shorten the prompt or lower the output limit.",
     ),
-    Reason.REDIS_UNAVAILABLE: ErrorAnswer(
+    Reason.REDIS_UNAVAILABLE: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="proxy_internal_error",
         text="Budget usage cannot be checked right now; try again shortly.",
     ),
-    Reason.BODY_TOO_LARGE: ErrorAnswer(
+    Reason.BODY_TOO_LARGE: ErrorSpec(
         status=413,
         phrase="Content Too Large",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="The request body is too large.",
     ),
-    Reason.AUTH_UNAVAILABLE: ErrorAnswer(
+    Reason.AUTH_UNAVAILABLE: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_U,
+        source=_UPSTREAM,
         error="destination_unavailable",
         text="The authentication service is unavailable.",
     ),
-    Reason.PLUGIN_FAILED: ErrorAnswer(
+    Reason.PLUGIN_FAILED: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="proxy_internal_error",
         text="A plugin failed while processing this request.",
     ),
-    Reason.PLUGIN_HEADERS_TOO_LARGE: ErrorAnswer(
+    Reason.PLUGIN_HEADERS_TOO_LARGE: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="proxy_configuration_error",
         text="A plugin made the headers exceed the size limit.",
     ),
-    Reason.RATE_LIMITED: ErrorAnswer(
+    Reason.RATE_LIMITED: ErrorSpec(
         status=429,
         phrase="Too Many Requests",
-        fault=_D,
+        source=_DOWNSTREAM,
         error="http_request_denied",
         text="Rate limit exceeded; wait a moment and try again.",
     ),
-    Reason.LOOP_DETECTED: ErrorAnswer(
+    Reason.LOOP_DETECTED: ErrorSpec(
         status=508,
         phrase="Loop Detected",
-        fault=_U,
+        source=_UPSTREAM,
         error="proxy_loop_detected",
         text="A proxy loop was detected: an upstream sent the request back to this gateway.",
     ),
-    Reason.APP_SUSPENDED: ErrorAnswer(
+    Reason.APP_SUSPENDED: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="http_request_denied",
         text="This app is suspended.",
     ),
-    Reason.APP_RETIRED: ErrorAnswer(
+    Reason.APP_RETIRED: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="http_request_denied",
         text="This app has been retired.",
     ),
-    Reason.NOT_READY: ErrorAnswer(
+    Reason.NOT_READY: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="proxy_internal_response",
         text="The gateway is still starting; try again in a moment.",
     ),
-    Reason.NO_UPSTREAM: ErrorAnswer(
+    Reason.NO_UPSTREAM: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_U,
+        source=_UPSTREAM,
         error="destination_unavailable",
         text="No healthy host is available for this app.",
     ),
-    Reason.UNRESOLVED_UPSTREAM: ErrorAnswer(
+    Reason.UNRESOLVED_UPSTREAM: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_U,
+        source=_UPSTREAM,
         error="destination_not_found",
         text="The upstream app for this route no longer exists.",
     ),
-    Reason.OVERLOADED: ErrorAnswer(
+    Reason.OVERLOADED: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_I,
+        source=_INTERNAL,
         error="connection_limit_reached",
         text="The gateway is overloaded; try again in a moment.",
     ),
-    Reason.SATURATED: ErrorAnswer(
+    Reason.SATURATED: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_U,
+        source=_UPSTREAM,
         error="connection_limit_reached",
         text="All hosts of this app are busy; try again in a moment.",
     ),
-    Reason.UPSTREAM_REFUSED: ErrorAnswer(
+    Reason.UPSTREAM_REFUSED: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_U,
+        source=_UPSTREAM,
         error="connection_refused",
         text="The app's host cannot be reached.",
     ),
-    Reason.UPSTREAM_UNVERIFIED: ErrorAnswer(
+    Reason.UPSTREAM_UNVERIFIED: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_U,
+        source=_UPSTREAM,
         error="destination_ip_prohibited",
         text="The app's upstream failed verification, or its address is not allowed.",
     ),
-    Reason.UPSTREAM_RESET: ErrorAnswer(
+    Reason.UPSTREAM_RESET: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_U,
+        source=_UPSTREAM,
         error="connection_terminated",
         text="The app's host closed the connection without sending a response.",
     ),
-    Reason.UPSTREAM_MALFORMED: ErrorAnswer(
+    Reason.UPSTREAM_MALFORMED: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_U,
+        source=_UPSTREAM,
         error="http_protocol_error",
         text="The app's response is invalid, or its headers are too large.",
     ),
-    Reason.UPGRADE_FAILED: ErrorAnswer(
+    Reason.UPGRADE_FAILED: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_U,
+        source=_UPSTREAM,
         error="http_upgrade_failed",
         text="The app sent an invalid response to the protocol upgrade request.",
     ),
-    Reason.CONNECT_TIMEOUT: ErrorAnswer(
+    Reason.CONNECT_TIMEOUT: ErrorSpec(
         status=504,
         phrase="Gateway Timeout",
-        fault=_U,
+        source=_UPSTREAM,
         error="connection_timeout",
         text="The connection to the app's host timed out.",
     ),
-    Reason.UPSTREAM_TIMEOUT: ErrorAnswer(
+    Reason.UPSTREAM_TIMEOUT: ErrorSpec(
         status=504,
         phrase="Gateway Timeout",
-        fault=_U,
+        source=_UPSTREAM,
         error="http_response_timeout",
         text="The app did not respond in time.",
     ),
-    Reason.UPSTREAM_UNRESPONSIVE: ErrorAnswer(
+    Reason.UPSTREAM_UNRESPONSIVE: ErrorSpec(
         status=504,
         phrase="Gateway Timeout",
-        fault=_U,
+        source=_UPSTREAM,
         error="connection_timeout",
         text="The app's host stopped responding.",
     ),
-    Reason.PEER_UNREACHABLE: ErrorAnswer(
+    Reason.PEER_UNREACHABLE: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_P,
+        source=_PEER,
         error="connection_refused",
         text="The app's owner cluster cannot be reached.",
     ),
-    Reason.PEER_RESET: ErrorAnswer(
+    Reason.PEER_RESET: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_P,
+        source=_PEER,
         error="connection_terminated",
         text="The app's owner cluster closed the connection without sending a response.",
     ),
-    Reason.PEER_MALFORMED: ErrorAnswer(
+    Reason.PEER_MALFORMED: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_P,
+        source=_PEER,
         error="http_protocol_error",
         text="The app's owner cluster sent a malformed response.",
     ),
-    Reason.PEER_TIMEOUT: ErrorAnswer(
+    Reason.PEER_TIMEOUT: ErrorSpec(
         status=504,
         phrase="Gateway Timeout",
-        fault=_P,
+        source=_PEER,
         error="http_response_timeout",
         text="The app's owner cluster did not respond in time.",
     ),
-    Reason.PEER_UNRESPONSIVE: ErrorAnswer(
+    Reason.PEER_UNRESPONSIVE: ErrorSpec(
         status=504,
         phrase="Gateway Timeout",
-        fault=_P,
+        source=_PEER,
         error="connection_timeout",
         text="The app's owner cluster stopped responding.",
     ),
     # The host that rejected the request did not process it (contract 4.8).
-    Reason.OWNER_MISMATCH: ErrorAnswer(
+    Reason.OWNER_MISMATCH: ErrorSpec(
         status=503,
         phrase="Service Unavailable",
-        fault=_P,
+        source=_PEER,
         error="destination_unavailable",
         text="The app is moving to another cluster; try again in a moment.",
     ),
-    Reason.FORWARD_REFUSED: ErrorAnswer(
+    Reason.FORWARD_REFUSED: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_P,
+        source=_PEER,
         error="http_request_denied",
         text="The app's owner cluster rejected the request forwarded by this gateway.",
     ),
-    Reason.INTERNAL_ERROR: ErrorAnswer(
+    Reason.INTERNAL_ERROR: ErrorSpec(
         status=502,
         phrase="Bad Gateway",
-        fault=_I,
+        source=_INTERNAL,
         error="proxy_internal_error",
         text="The gateway encountered an internal error while processing this request.",
         close=True,
     ),
 }
 
-REFUSED_MESSAGE: dict[int, Reason] = {
+PARSE_ERROR_REASONS: dict[int, Reason] = {
     400: Reason.BAD_REQUEST,
     414: Reason.URI_TOO_LONG,
     417: Reason.EXPECTATION_FAILED,
@@ -583,9 +583,9 @@ REFUSED_MESSAGE: dict[int, Reason] = {
 """Maps the status of a message that the HTTP parser rejected to the error reason."""
 
 # Limits on media types and parameters in an Accept header, well above what real clients send.
-_MAX_CHOICES, _MAX_PARAMETERS = 32, 8
+_MAX_MEDIA_TYPES, _MAX_PARAMETERS = 32, 8
 _QUALITY = re.compile(rb"(?:0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)\Z")
-_PAGE = """<!doctype html>
+_HTML_TEMPLATE = """<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">
 <title>{status} {phrase}</title><style>
 body{{font:16px/1.5 system-ui,sans-serif;max-width:36rem;margin:15vh auto;padding:0 1.5rem;\
@@ -603,14 +603,14 @@ def wants_html(accept: bytes | None) -> bool:
 
     Browsers list text/html, while API clients send */*, JSON or no header.
     """
-    most, html_is_it = 0.0, False
-    for choice in members((accept or b"").lower(), _MAX_CHOICES):
-        media_type, *parameters = members(choice, _MAX_PARAMETERS, b";")
+    best_weight, prefers_html = 0.0, False
+    for choice in split_header_list((accept or b"").lower(), _MAX_MEDIA_TYPES):
+        media_type, *parameters = split_header_list(choice, _MAX_PARAMETERS, b";")
         is_html = media_type in (b"text/html", b"application/xhtml+xml")
         weight = _weight(parameters)
-        if (is_html or media_type.endswith(b"json")) and weight > most:
-            most, html_is_it = weight, is_html
-    return html_is_it
+        if (is_html or media_type.endswith(b"json")) and weight > best_weight:
+            best_weight, prefers_html = weight, is_html
+    return prefers_html
 
 
 def _weight(parameters: Iterable[bytes]) -> float:
@@ -621,8 +621,8 @@ def _weight(parameters: Iterable[bytes]) -> float:
     return 1.0
 
 
-def members_of_models(
-    reason: Reason, answer: ErrorAnswer, pointer: str, detail: str
+def openai_error_fields(
+    reason: Reason, answer: ErrorSpec, pointer: str, detail: str
 ) -> dict[str, object]:
     """Return the error fields that OpenAI API clients expect (contract 13.16).
 
@@ -631,16 +631,16 @@ def members_of_models(
     because these clients may show nothing else in their exceptions.
     """
     status = answer.status
-    kind = "server_error" if status >= 500 else _KINDS.get(status, "invalid_request_error")
+    kind = "server_error" if status >= 500 else _OPENAI_ERROR_TYPES.get(status, "invalid_request_error")
     code = "no_capacity" if reason is Reason.NO_UPSTREAM else reason.value
-    told: dict[str, object] = {"status": status, "type": kind}
-    told |= {"param": pointer[1:] or None, "code": code}
+    fields: dict[str, object] = {"status": status, "type": kind}
+    fields |= {"param": pointer[1:] or None, "code": code}
     text = _LLM_TEXTS.get(reason, answer.text)
-    told["message"] = f"{text.removesuffix('.')}: {detail}." if detail else text
-    return {"pointer": pointer, **told} if pointer else told
+    fields["message"] = f"{text.removesuffix('.')}: {detail}." if detail else text
+    return {"pointer": pointer, **fields} if pointer else fields
 
 
-_KINDS = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
+_OPENAI_ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
 _LLM_TEXTS = {
     Reason.INVALID_REQUEST_BODY: "Invalid request.",
     Reason.BODY_TOO_LARGE: "The request body is too large.",
@@ -656,14 +656,14 @@ _LLM_TEXTS = {
     Reason.UNKNOWN_OPERATION: "Unknown endpoint.",
 }
 """Error messages for `llm` apps, in the wording that users of model APIs are familiar with."""
-MAX_NAMED = 5
+MAX_LISTED_NAMES = 5
 """The maximum number of names listed in an error message."""
 
 
 def quoted_names(names: Sequence[str]) -> str:
     """Return the first few names as a list for an error message."""
-    shown = ", ".join(f"'{name}'" for name in names[:MAX_NAMED])
-    return f"{shown}, ..." if len(names) > MAX_NAMED else shown
+    listed = ", ".join(f"'{name}'" for name in names[:MAX_LISTED_NAMES])
+    return f"{listed}, ..." if len(names) > MAX_LISTED_NAMES else listed
 
 
 def body(
@@ -672,7 +672,7 @@ def body(
     detail: str,
     as_html: bool,
     retry_after: int = 0,
-    more: Mapping[str, object] | None = None,
+    extra_fields: Mapping[str, object] | None = None,
 ) -> tuple[str, bytes]:
     """Return the media type and the body of an error response.
 
@@ -680,33 +680,33 @@ def body(
     "request_id"}}`, plus any `extra_fields`. `detail` describes the specific error and may be
     empty. `retry_after` is the number of seconds after which a retry may succeed.
     """
-    answer = ANSWERS[reason]
+    spec = ERROR_SPECS[reason]
     if as_html:
-        page = _PAGE.format(
-            status=answer.status,
-            phrase=answer.phrase,
+        page = _HTML_TEMPLATE.format(
+            status=spec.status,
+            phrase=spec.phrase,
             reason=reason.value,
-            text=html.escape(answer.text),
+            text=html.escape(spec.text),
             detail=html.escape(detail) + "<br>" if detail else "",
             request_id=html.escape(request_id),
         )
         return "text/html; charset=utf-8", page.encode()
     error: dict[str, object] = {
-        "status": answer.status,
+        "status": spec.status,
         "reason": reason.value,
-        "message": answer.text,
+        "message": spec.text,
     }
     if detail:
         error["detail"] = detail
     if retry_after:
         error["retry_after"] = retry_after
-    error |= {**(more or {}), "request_id": request_id}
+    error |= {**(extra_fields or {}), "request_id": request_id}
     return "application/json", json.dumps({"error": error}).encode() + b"\n"
 
 
 def proxy_status(reason: Reason, detail: str) -> bytes:
     """Return the value of the Proxy-Status header (RFC 9209)."""
-    error = ANSWERS[reason].error
+    error = ERROR_SPECS[reason].error
     value = b"smartgw" if error is None else b"smartgw; error=" + error.encode()
     if detail:
         # A structured string (RFC 9651 3.3.3): printable ASCII with backslashes and quotes escaped.
@@ -715,16 +715,16 @@ def proxy_status(reason: Reason, detail: str) -> bytes:
     return value
 
 
-_SHED = b'{"error": {"status": 503, "reason": "overloaded", "detail": "%b"}}\n'
+_OVERLOAD_BODY = b'{"error": {"status": 503, "reason": "overloaded", "detail": "%b"}}\n'
 
 
-def shed(limits: list[bytes], detail: str) -> tuple[int, list[bytes], bytes]:
+def overload_response(limits: list[bytes], detail: str) -> tuple[int, list[bytes], bytes]:
     """Return the status, header lines and body for a connection over the limit.
 
     `limits` holds the rate limit headers (contract 6.2). `detail` names the limit and must not
     require JSON escaping.
     """
-    payload = _SHED % detail.encode()
+    payload = _OVERLOAD_BODY % detail.encode()
     lines = [
         b"Content-Type: application/json",
         b"Cache-Control: no-store",

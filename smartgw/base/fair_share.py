@@ -7,17 +7,17 @@ remains.
 
 from ipaddress import ip_network
 
-_RESERVE_FILES = 28
+_RESERVED_FILES = 28
 """File descriptors reserved for logs, NATS, disk files, listening sockets and libraries."""
-_AUXILIARIES = 6
+_AUXILIARY_COMPONENTS = 6
 """The number of components that each get an `auxiliary_limit`: the internal listener, the API's
 Unix socket, DNS over TCP, resolver queries, hostname lookups and peer handshakes.
 """
 
 
-def may_have_more(limit: int, held_by_all: int, held_by_one: int) -> bool:
+def can_acquire_share(limit: int, total_usage: int, holder_usage: int) -> bool:
     """Return whether a holder may take one more unit of a resource with `limit` units."""
-    return held_by_one < limit - held_by_all
+    return holder_usage < limit - total_usage
 
 
 class FairShare:
@@ -41,11 +41,11 @@ class FairShare:
         self._by_tenant: dict[str, int] = {}
         self._by_member: dict[str, int] = {}
 
-    def of_tenant(self, tenant: str) -> int:
+    def tenant_usage(self, tenant: str) -> int:
         """Return the units that a tenant holds."""
         return self._by_tenant.get(tenant, 0) if tenant else 0
 
-    def of_member(self, member: str) -> int:
+    def member_usage(self, member: str) -> int:
         """Return the units that a member holds."""
         return self._by_member.get(member, 0)
 
@@ -56,7 +56,7 @@ class FairShare:
 
     def allows(self, limit: int, tenant: str, member: str) -> bool:
         """Return whether a member may take more of a resource with `limit` units."""
-        return may_have_more(limit, self.total, self.usage(tenant, member))
+        return can_acquire_share(limit, self.total, self.usage(tenant, member))
 
     def add(self, tenant: str, member: str, units: int = 1) -> None:
         """Record units that a member has acquired."""
@@ -74,14 +74,14 @@ class FairShare:
 
 
 def _subtract(counts: dict[str, int], key: str, units: int) -> None:
-    left = counts.get(key, 0) - units
-    if left > 0:
-        counts[key] = left
+    remaining = counts.get(key, 0) - units
+    if remaining > 0:
+        counts[key] = remaining
     else:
         counts.pop(key, None)
 
 
-def holder_of(address: str) -> str:
+def connection_key(address: str) -> str:
     """Return the key under which connections from an IP address are counted.
 
     This is the IPv4 address, or the /64 of an IPv6 address, because a customer is assigned at least
@@ -104,7 +104,7 @@ def auxiliary_limit(files: int) -> int:
     return min(1_000, max(1, files // 40))
 
 
-def connection_limits(files: int, wished: int) -> tuple[int, int]:
+def connection_limits(files: int, configured: int) -> tuple[int, int]:
     """Divide a process's file descriptors between client and host connections.
 
     Args:
@@ -114,12 +114,12 @@ def connection_limits(files: int, wished: int) -> tuple[int, int]:
     Returns:
         The maximum numbers of client connections and host connections, each at least 1.
     """
-    usable = max(2, files - _RESERVE_FILES - _AUXILIARIES * auxiliary_limit(files))
-    clients = min(wished, usable // 2)
+    usable = max(2, files - _RESERVED_FILES - _AUXILIARY_COMPONENTS * auxiliary_limit(files))
+    clients = min(configured, usable // 2)
     return clients, usable - clients
 
 
-class Pressure:
+class MemoryPressure:
     """Detects memory pressure, with hysteresis so that the levels do not flap.
 
     Attributes:
@@ -128,17 +128,17 @@ class Pressure:
         near_limit: More than half of the limit is in use, so memory is sampled more often.
     """
 
-    __slots__ = ("_limit", "high", "higher", "near")
+    __slots__ = ("_limit", "high", "critical", "near_limit")
 
     def __init__(self, limit: int | None) -> None:
         """Set the process's memory limit in bytes, or None for no limit."""
         self._limit = limit
-        self.high = self.higher = self.near = False
+        self.high = self.critical = self.near_limit = False
 
-    def look(self, resident: int) -> bool:
+    def update(self, resident: int) -> bool:
         """Update the levels from the current resident set size, and return `high`."""
         if self._limit is not None:
-            self.near = resident > self._limit * 0.5
+            self.near_limit = resident > self._limit * 0.5
             self.high = resident > self._limit * (0.80 if self.high else 0.90)
-            self.higher = resident > self._limit * (0.90 if self.higher else 0.95)
+            self.critical = resident > self._limit * (0.90 if self.critical else 0.95)
         return self.high

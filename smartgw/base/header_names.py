@@ -6,7 +6,7 @@
 from collections.abc import Container, Sequence
 from typing import Final
 
-from smartgw_hosts.http.syntax import name_as_read
+from smartgw_hosts.http.syntax import normalize_header_name
 
 # Hop-by-hop headers (RFC 9110 7.6.1). The parser handles Upgrade and Connection separately.
 HOP_BY_HOP: Final = frozenset(
@@ -19,9 +19,9 @@ HOP_BY_HOP: Final = frozenset(
         b"http2-settings",
     )
 )
-RESERVED: Final = (b"x-smartgw-", b"x-failover-cluster")
+RESERVED_HEADER_PREFIXES: Final = (b"x-smartgw-", b"x-failover-cluster")
 """Header name prefixes reserved for the gateway, in both requests and responses."""
-LIMITS: Final = (b"x-ratelimit-", b"ratelimit")
+RATE_LIMIT_PREFIXES: Final = (b"x-ratelimit-", b"ratelimit")
 """Prefixes of the rate limit headers, which apps may not set (contract 6.2)."""
 
 _CONTROL = frozenset(
@@ -41,7 +41,7 @@ _FORWARDING = frozenset(
     (b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto")
 )
 _CORS = b"access-control-"
-_MAX_LINES, _MAX_REMEMBERED = 4_096, 200
+_MAX_CACHED_LINES, _MAX_CACHED_LINE_BYTES = 4_096, 200
 """The maximum number of cached header lines, and the maximum length of a cached line."""
 
 
@@ -49,9 +49,9 @@ class _LineNames(dict[bytes, bytes]):
     """Caches the normalized name of each header line, because most lines recur across requests."""
 
     def __missing__(self, line: bytes) -> bytes:
-        name = name_as_read(line[: line.index(b":")])
-        if len(line) <= _MAX_REMEMBERED:
-            if len(self) >= _MAX_LINES:
+        name = normalize_header_name(line[: line.index(b":")])
+        if len(line) <= _MAX_CACHED_LINE_BYTES:
+            if len(self) >= _MAX_CACHED_LINES:
                 self.clear()
             self[line] = name
         return name
@@ -67,15 +67,15 @@ def without_names(lines: list[bytes], groups: Sequence[Container[bytes]]) -> lis
     return lines
 
 
-def ours_in_requests(name: bytes) -> bool:
+def is_managed_request_header(name: bytes) -> bool:
     """Return whether the gateway sets or removes this request header."""
-    name = name_as_read(name)
-    ours = name in HOP_BY_HOP or name in _CONTROL or name in _FORWARDING
-    return ours or name.startswith((_CORS, *RESERVED))
+    name = normalize_header_name(name)
+    managed = name in HOP_BY_HOP or name in _CONTROL or name in _FORWARDING
+    return managed or name.startswith((_CORS, *RESERVED_HEADER_PREFIXES))
 
 
-def ours_in_responses(name: bytes) -> bool:
+def is_managed_response_header(name: bytes) -> bool:
     """Return whether the gateway sets or removes this response header."""
-    name = name_as_read(name)
-    ours = name in HOP_BY_HOP or name in _CONTROL
-    return ours or name.startswith((_CORS, *RESERVED, *LIMITS))
+    name = normalize_header_name(name)
+    managed = name in HOP_BY_HOP or name in _CONTROL
+    return managed or name.startswith((_CORS, *RESERVED_HEADER_PREFIXES, *RATE_LIMIT_PREFIXES))

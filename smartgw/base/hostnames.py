@@ -12,7 +12,7 @@ from typing import Final
 
 import idna
 
-from smartgw_hosts.protocol.ids import shown
+from smartgw_hosts.protocol.ids import safe_repr
 
 HOSTNAME_BYTES: Final = 253
 MAX_LABEL, MAX_HOSTNAME, MAX_ORIGIN = 256, 300, 400
@@ -23,7 +23,7 @@ _LABEL = r"(?!-)[a-z0-9-]{1,63}+(?<!-)"
 # At least two labels, and the last must not be numeric, because browsers would parse the name as an
 # IPv4 address (WHATWG URL 3.5).
 _HOSTNAME = re.compile(rf"(?:{_LABEL}\.)+(?![0-9]+\Z|0x[0-9a-f]*\Z){_LABEL}\Z")
-_HOST_OF_ORIGIN = re.compile(rf"(?=.{{1,{HOSTNAME_BYTES}}}\Z){_LABEL}(?:\.{_LABEL})*\Z")
+_ORIGIN_HOST = re.compile(rf"(?=.{{1,{HOSTNAME_BYTES}}}\Z){_LABEL}(?:\.{_LABEL})*\Z")
 _NUMBER = re.compile(r"[0-9]+\Z|0x[0-9a-f]*\Z")
 _LABEL_ONLY = re.compile(rf"{_LABEL}\Z")
 _ORIGIN = re.compile(r"([A-Za-z][A-Za-z0-9+.-]{0,30})://([^/?#@\\\s]{1,300})/?\Z")
@@ -40,7 +40,7 @@ def is_label(text: str) -> bool:
 def is_hostname(text: str) -> bool:
     """Return whether `text` is already a canonical hostname."""
     if "xn--" in text:
-        return _is_form(canonical_hostname, text)
+        return _is_canonical(canonical_hostname, text)
     return len(text) <= HOSTNAME_BYTES and _HOSTNAME.match(text) is not None
 
 
@@ -49,14 +49,14 @@ def are_hostnames(texts: Sequence[str]) -> bool:
     if len(texts) < 2 or "xn--" in (joined := f".{'.'.join(texts)}."):
         return all(map(is_hostname, texts))
     longest = max(map(len, texts))
-    ends = {text[text.rfind(".") :] for text in texts}
+    suffixes = {text[text.rfind(".") :] for text in texts}
     return (
         longest <= HOSTNAME_BYTES
         and not joined.encode(errors="replace").translate(None, _NAME_BYTES)
         and ".." not in joined
         and ("-" not in joined or (".-" not in joined and "-." not in joined))
         and (longest <= _LABEL_BYTES or max(map(len, joined.split("."))) <= _LABEL_BYTES)
-        and all(end[0] == "." and not _NUMBER.match(end, 1) for end in ends)
+        and all(end[0] == "." and not _NUMBER.match(end, 1) for end in suffixes)
     )
 
 
@@ -66,13 +66,13 @@ def canonical_label(text: str) -> str:
     Raises:
         ValueError: The label is invalid. The message explains how to fix it.
     """
-    _bound(text, MAX_LABEL)
+    _check_length(text, MAX_LABEL)
     if not text.isascii():
         return _a_label(text)
     label = text.lower()
     if not is_label(label):
         raise ValueError(
-            f"{shown(text)}: must be 1 to 63 letters, digits and hyphens, and cannot start or end "
+            f"{safe_repr(text)}: must be 1 to 63 letters, digits and hyphens, and cannot start or end "
             "with a hyphen"
         )
     if label.startswith("xn--"):
@@ -86,22 +86,22 @@ def canonical_hostname(text: str) -> str:
     Raises:
         ValueError: The hostname is invalid. The message explains how to fix it.
     """
-    _bound(text, MAX_HOSTNAME)
+    _check_length(text, MAX_HOSTNAME)
     name = text.removesuffix(".")
     if name.startswith("*."):
         raise ValueError(
-            f"{shown(text)}: wildcards are not allowed; register each hostname separately"
+            f"{safe_repr(text)}: wildcards are not allowed; register each hostname separately"
         )
     labels = name.split(".")
     if len(labels) < 2:
-        raise ValueError(f"{shown(text)}: must have at least two labels, as in shop.example.com")
+        raise ValueError(f"{safe_repr(text)}: must have at least two labels, as in shop.example.com")
     hostname = ".".join(map(canonical_label, labels))
     if len(hostname) > HOSTNAME_BYTES:
         raise ValueError(
-            f"{shown(text)}: longer than {HOSTNAME_BYTES} bytes when encoded as A-labels"
+            f"{safe_repr(text)}: longer than {HOSTNAME_BYTES} bytes when encoded as A-labels"
         )
     if not _HOSTNAME.match(hostname):
-        raise ValueError(f"{shown(text)}: ends in a number like an IP address; use a DNS name")
+        raise ValueError(f"{safe_repr(text)}: ends in a number like an IP address; use a DNS name")
     return hostname
 
 
@@ -111,10 +111,10 @@ def canonical_origin(text: str) -> str:
     Raises:
         ValueError: The origin is invalid. The message explains how to fix it.
     """
-    _bound(text, MAX_ORIGIN)
+    _check_length(text, MAX_ORIGIN)
     if "*" in text:
         raise ValueError(
-            f"{shown(text)}: must be scheme://host without wildcards, because listed origins may "
+            f"{safe_repr(text)}: must be scheme://host without wildcards, because listed origins may "
             "send credentials. To allow every origin without credentials, set the response header "
             "Access-Control-Allow-Origin to * in the app's rules, or let the app handle CORS "
             "(cors_passthrough)"
@@ -122,7 +122,7 @@ def canonical_origin(text: str) -> str:
     match = _ORIGIN.match(text)
     if match is None:
         raise ValueError(
-            f"{shown(text)}: must be scheme://host or scheme://host:port without a path, as in "
+            f"{safe_repr(text)}: must be scheme://host or scheme://host:port without a path, as in "
             "https://app.example.com"
         )
     scheme, authority = match[1].lower(), match[2]
@@ -131,29 +131,29 @@ def canonical_origin(text: str) -> str:
     if colon > authority.rfind("]"):
         host, port = authority[:colon], authority[colon + 1 :]
         if not (port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65_536):
-            raise ValueError(f"{shown(text)}: the port must be 1 to 65535")
+            raise ValueError(f"{safe_repr(text)}: the port must be 1 to 65535")
         port = "" if int(port) == _PORTS.get(scheme) else f":{int(port)}"
-    return f"{scheme}://{_host_of_origin(host, text)}{port}"
+    return f"{scheme}://{_canonical_origin_host(host, text)}{port}"
 
 
 def is_origin(text: str) -> bool:
     """Return whether `text` is already a canonical origin."""
-    return _is_form(canonical_origin, text)
+    return _is_canonical(canonical_origin, text)
 
 
-def _bound(text: str, most: int) -> None:
-    if len(text) > most:
-        raise ValueError(f"{shown(text)}: longer than {most} characters")
+def _check_length(text: str, max_length: int) -> None:
+    if len(text) > max_length:
+        raise ValueError(f"{safe_repr(text)}: longer than {max_length} characters")
 
 
-def _is_form(canonical: Callable[[str], str], text: str) -> bool:
+def _is_canonical(canonical: Callable[[str], str], text: str) -> bool:
     try:
         return canonical(text) == text
     except ValueError:
         return False
 
 
-def _host_of_origin(host: str, text: str) -> str:
+def _canonical_origin_host(host: str, text: str) -> str:
     try:
         if host.startswith("[") and host.endswith("]"):
             return f"[{ipaddress.IPv6Address(host[1:-1])}]"
@@ -161,9 +161,9 @@ def _host_of_origin(host: str, text: str) -> str:
             return str(ipaddress.IPv4Address(host))
         name = ".".join(map(canonical_label, host.split(".")))
     except ValueError as error:
-        raise ValueError(f"{shown(text)}: {error}") from None
-    if not _HOST_OF_ORIGIN.match(name):
-        raise ValueError(f"{shown(text)}: the host is longer than {HOSTNAME_BYTES} bytes")
+        raise ValueError(f"{safe_repr(text)}: {error}") from None
+    if not _ORIGIN_HOST.match(name):
+        raise ValueError(f"{safe_repr(text)}: the host is longer than {HOSTNAME_BYTES} bytes")
     return name
 
 
@@ -173,11 +173,11 @@ def _a_label(text: str) -> str:
     label = unicodedata.normalize("NFC", text.lower())
     try:
         encoded: str = idna.alabel(label).decode("ascii")
-        back = idna.ulabel(encoded)
+        round_trip = idna.ulabel(encoded)
     except (idna.IDNAError, UnicodeError) as error:
-        raise ValueError(f"{shown(text)}: not a valid IDNA 2008 name ({error})") from None
-    if back != label or not is_label(encoded):
-        raise ValueError(f"{shown(text)}: does not round-trip through IDNA encoding")
+        raise ValueError(f"{safe_repr(text)}: not a valid IDNA 2008 name ({error})") from None
+    if round_trip != label or not is_label(encoded):
+        raise ValueError(f"{safe_repr(text)}: does not round-trip through IDNA encoding")
     return encoded
 
 
@@ -188,11 +188,11 @@ def _check_a_label(label: str) -> None:
     Results are cached, because a check takes 50 us and all gateways repeatedly read all records.
     """
     try:
-        back = idna.alabel(idna.ulabel(label)).decode("ascii")
+        round_trip = idna.alabel(idna.ulabel(label)).decode("ascii")
     except (idna.IDNAError, UnicodeError) as error:
-        raise ValueError(f"{shown(label)}: not a valid IDNA 2008 A-label ({error})") from None
-    if back != label:
-        raise ValueError(f"{shown(label)}: not a canonical A-label; use {back}")
+        raise ValueError(f"{safe_repr(label)}: not a valid IDNA 2008 A-label ({error})") from None
+    if round_trip != label:
+        raise ValueError(f"{safe_repr(label)}: not a canonical A-label; use {round_trip}")
 
 
 WILDCARD: Final = "*."

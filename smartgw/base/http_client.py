@@ -14,11 +14,11 @@ from smartgw_hosts.resolver import CachingResolver
 async def fetch(
     url: str,
     resolver: CachingResolver,
-    most: int,
+    max_bytes: int,
     seconds: float,
     tls: ssl.SSLContext | None = None,
     *,
-    asked: Mapping[str, object] | None = None,
+    json_body: Mapping[str, object] | None = None,
     token: str = "",
 ) -> tuple[int, bytes, str | None]:
     """Fetch a document, and return the status, the body (200 only) and the Age header.
@@ -45,23 +45,23 @@ async def fetch(
             connector=aiohttp.TCPConnector(
                 force_close=True,
                 ssl=True if tls is None else tls,
-                resolver=GivenAddresses(resolver.resolve),
+                resolver=DelegatingResolver(resolver.resolve),
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
             headers=headers,
             auto_decompress=False,
         ) as session,
         session.request(
-            "GET" if asked is None else "POST", url, json=asked, allow_redirects=False
+            "GET" if json_body is None else "POST", url, json=json_body, allow_redirects=False
         ) as response,
     ):
         if response.status == 200:
-            while len(data) <= most and (part := await response.content.readany()):
-                data += part
+            while len(data) <= max_bytes and (chunk := await response.content.readany()):
+                data += chunk
         return response.status, bytes(data), response.headers.get("Age")
 
 
-class GivenAddresses(AbstractResolver):
+class DelegatingResolver(AbstractResolver):
     """An aiohttp resolver that delegates to the given `resolve` function."""
 
     def __init__(self, resolve: Callable[[str], Awaitable[Sequence[str]]]) -> None:

@@ -7,7 +7,7 @@ from smartgw_hosts.protocol.identity import Identity
 SEED, _FRESH_SEED = "identity.seed", "identity.new"
 
 
-def identity_of(settings: Settings) -> Identity | None:
+def load_cluster_identity(settings: Settings) -> Identity | None:
     """Return the cluster's identity, or None if none is configured.
 
     Raises:
@@ -17,9 +17,9 @@ def identity_of(settings: Settings) -> Identity | None:
     return None if path is None else keyfile.load(path)
 
 
-def own_identity(settings: Settings) -> Identity | None:
+def load_gateway_identity(settings: Settings) -> Identity | None:
     """Return the cluster's identity, falling back to the one generated in `state.dir`, or None."""
     folder = settings.state.dir
     if settings.identity.seed_file is None and folder is not None and (folder / SEED).exists():
         return keyfile.load(folder / SEED)
-    return identity_of(settings)
+    return load_cluster_identity(settings)

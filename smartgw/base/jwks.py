@@ -33,7 +33,7 @@ _CURVES: Final[Mapping[str, tuple[str, ec.EllipticCurve]]] = {
 ALGORITHMS: Final = frozenset((*_RSA_ALGORITHMS, "ES256", "ES384", ED25519))
 
 
-class KeysRefused(ValueError):
+class InvalidKeySet(ValueError):
     """The JWK set is invalid."""
 
 
@@ -66,7 +66,7 @@ class KeySet:
     """An issuer's keys: `named` maps key ids to keys, and `unnamed` holds keys without an id."""
 
     named: Mapping[str, IssuerKey]
-    nameless: tuple[IssuerKey, ...]
+    unnamed: tuple[IssuerKey, ...]
 
     def find(self, kid: str | None) -> IssuerKey | None:
         """Return the key with this id.
@@ -75,10 +75,10 @@ class KeySet:
         """
         if kid is not None:
             found = self.named.get(kid)
-            if found is not None or self.named or len(self.nameless) != 1:
+            if found is not None or self.named or len(self.unnamed) != 1:
                 return found
-            return self.nameless[0]
-        keys = (*self.named.values(), *self.nameless)
+            return self.unnamed[0]
+        keys = (*self.named.values(), *self.unnamed)
         return keys[0] if len(keys) == 1 else None
 
 
@@ -93,41 +93,41 @@ def parse_keys(data: bytes) -> KeySet:
             (contract 2.4) or a duplicate key id, or has no usable key.
     """
     if len(data) > MAX_JWKS_BYTES:
-        raise KeysRefused(f"is larger than {MAX_JWKS_BYTES} bytes")
+        raise InvalidKeySet(f"is larger than {MAX_JWKS_BYTES} bytes")
     try:
         keys = parse_object(data).get("keys")
     except ValueError as error:
-        raise KeysRefused(f"is not a JWK set: {error}") from None
+        raise InvalidKeySet(f"is not a JWK set: {error}") from None
     if not isinstance(keys, list) or not all(isinstance(key, dict) for key in keys):
-        raise KeysRefused('is not a JWK set: expected {"keys": [...]}')
+        raise InvalidKeySet('is not a JWK set: expected {"keys": [...]}')
     if len(keys) > _MAX_KEYS:
-        raise KeysRefused(f"has more than {_MAX_KEYS} keys")
+        raise InvalidKeySet(f"has more than {_MAX_KEYS} keys")
     named: dict[str, IssuerKey] = {}
-    nameless: list[IssuerKey] = []
+    unnamed: list[IssuerKey] = []
     for number, jwk in enumerate(keys, 1):
         if {"d", "k", "p", "q"} & jwk.keys():
-            raise KeysRefused(f"key {number} is a private key; publish only public keys")
+            raise InvalidKeySet(f"key {number} is a private key; publish only public keys")
         try:
-            key = _key(jwk)
+            key = _parse_key(jwk)
         except ValueError as error:
-            raise KeysRefused(f"key {number}: {error}") from None
+            raise InvalidKeySet(f"key {number}: {error}") from None
         kid = jwk.get("kid")
         if key is None:
             continue
         if kid is None:
-            nameless.append(key)
+            unnamed.append(key)
         elif not isinstance(kid, str) or not 1 <= len(kid) <= MAX_NAME:
-            raise KeysRefused(f"key {number}: kid must be a string of 1 to {MAX_NAME} characters")
+            raise InvalidKeySet(f"key {number}: kid must be a string of 1 to {MAX_NAME} characters")
         elif kid in named:
-            raise KeysRefused(f"key {number} has the same kid as another key")
+            raise InvalidKeySet(f"key {number} has the same kid as another key")
         else:
             named[kid] = key
-    if not named and not nameless:
-        raise KeysRefused("contains no usable signing key")
-    return KeySet(named, tuple(nameless))
+    if not named and not unnamed:
+        raise InvalidKeySet("contains no usable signing key")
+    return KeySet(named, tuple(unnamed))
 
 
-def _key(jwk: Mapping[str, object]) -> IssuerKey | None:
+def _parse_key(jwk: Mapping[str, object]) -> IssuerKey | None:
     """Parse a JWK. Return None if it is unsupported, and raise ValueError if it is malformed."""
     operations = jwk.get("key_ops", ["verify"])
     if jwk.get("use", "sig") != "sig":

@@ -12,7 +12,7 @@ from typing import Final, Generic, TypeVar
 K = TypeVar("K")
 V = TypeVar("V")
 
-_PARTS: Final = 4093
+_SHARDS: Final = 4093
 """With a million names, each shard holds 250 and takes 2 microseconds to copy. The count is prime
 so that the hashes within a shard still differ in their low bits.
 """
@@ -27,40 +27,40 @@ class PersistentMap(Generic[K, V]):
         """Create an empty mapping. Only `MapBuilder.done` passes `parts`."""
         if parts is None:
             empty: dict[K, V] = {}
-            parts = [empty] * _PARTS
+            parts = [empty] * _SHARDS
         self._parts = parts
         self._count = count
 
     def get(self, key: K) -> V | None:
         """Return the value of a key, or None; O(1)."""
-        return self._parts[hash(key) % _PARTS].get(key)
+        return self._parts[hash(key) % _SHARDS].get(key)
 
     def __contains__(self, key: K) -> bool:
-        return key in self._parts[hash(key) % _PARTS]
+        return key in self._parts[hash(key) % _SHARDS]
 
     def __len__(self) -> int:
         return self._count
 
     def __iter__(self) -> Iterator[K]:
-        for part in self._parts:
-            yield from part
+        for shard in self._parts:
+            yield from shard
 
     def items(self) -> Iterator[tuple[K, V]]:
         """Yield all keys and values in arbitrary order."""
-        for part in self._parts:
-            yield from part.items()
+        for shard in self._parts:
+            yield from shard.items()
 
     def values(self) -> Iterator[V]:
         """Yield all values in arbitrary order."""
-        for part in self._parts:
-            yield from part.values()
+        for shard in self._parts:
+            yield from shard.values()
 
-    def differing(self, other: "PersistentMap[K, V]") -> Iterator[K]:
+    def changed_keys(self, other: "PersistentMap[K, V]") -> Iterator[K]:
         """Yield the keys whose values are not the same object in both mappings.
 
         Shared shards are skipped, so comparing closely related versions is cheap.
         """
-        for number in compress(range(_PARTS), map(is_not, self._parts, other._parts)):
+        for number in compress(range(_SHARDS), map(is_not, self._parts, other._parts)):
             ours, theirs = self._parts[number], other._parts[number]
             for key in ours | theirs:
                 if ours.get(key) is not theirs.get(key):
@@ -78,56 +78,56 @@ class MapBuilder(Generic[K, V]):
     would block the event loop, so the owner of a large map frees them incrementally.
     """
 
-    __slots__ = ("_base", "_count", "_own", "_parts", "replaced")
+    __slots__ = ("_base", "_count", "_copied", "_parts", "replaced")
 
     def __init__(self, base: PersistentMap[K, V]) -> None:
         self._base = base
         self._parts = base._parts
         self._count = base._count
-        self._own: set[int] = set()
+        self._copied: set[int] = set()
         self.replaced: list[object] = []
 
     def get(self, key: K) -> V | None:
         """Return the current value of a key, or None."""
-        return self._parts[hash(key) % _PARTS].get(key)
+        return self._parts[hash(key) % _SHARDS].get(key)
 
     def put(self, key: K, value: V) -> None:
         """Set the value of a key."""
-        part = self._part(key)
-        before = len(part)
-        part[key] = value
-        self._count += len(part) - before
+        shard = self._writable_shard(key)
+        before = len(shard)
+        shard[key] = value
+        self._count += len(shard) - before
 
     def put_new(self, keys: Iterable[K], value: V) -> list[K]:
         """Add the keys that are absent, and return the keys that already existed."""
-        known: list[K] = []
+        existing: list[K] = []
         for key in keys:
             if self.get(key) is None:
                 self.put(key, value)
             else:
-                known.append(key)
-        return known
+                existing.append(key)
+        return existing
 
     def drop(self, key: K) -> None:
         """Remove a key. Unknown keys are ignored."""
-        if key in self._parts[hash(key) % _PARTS]:
-            del self._part(key)[key]
+        if key in self._parts[hash(key) % _SHARDS]:
+            del self._writable_shard(key)[key]
             self._count -= 1
 
     def done(self) -> PersistentMap[K, V]:
         """Return the new mapping. Do not use the builder afterward."""
-        if not self._own:
+        if not self._copied:
             return self._base
         return PersistentMap(self._parts, self._count)
 
-    def _part(self, key: K) -> dict[K, V]:
-        number = hash(key) % _PARTS
-        if number not in self._own:
-            if not self._own:
+    def _writable_shard(self, key: K) -> dict[K, V]:
+        number = hash(key) % _SHARDS
+        if number not in self._copied:
+            if not self._copied:
                 self._parts = list(self._parts)
-            self._own.add(number)
-            part = self._parts[number]
-            if part:
-                self.replaced.append(part)
-            self._parts[number] = part.copy()
+            self._copied.add(number)
+            shard = self._parts[number]
+            if shard:
+                self.replaced.append(shard)
+            self._parts[number] = shard.copy()
         return self._parts[number]

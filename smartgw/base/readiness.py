@@ -35,7 +35,7 @@ class Readiness:
     state: Mapping[str, Any] | None = None
 
 
-class FirstFill:
+class InitialTableWait:
     """Waits for the routing table to catch up with the hosts, but only the first time."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class FirstFill:
         return ("table: still loading the hosts' apps",) if now < self._until else ()
 
 
-def judge(
+def evaluate_readiness(
     *,
     phase: Phase,
     ending: bool,
@@ -71,9 +71,9 @@ def judge(
     """
     missing: list[str] = []
     if phase is not Phase.SERVING:
-        how = "drained" if phase is Phase.DRAINED else "draining"
-        why = "for shutdown" if ending else "by an operator; smartgw undrain"
-        missing.append(f"drain: {how} {why}")
+        status = "drained" if phase is Phase.DRAINED else "draining"
+        cause = "for shutdown" if ending else "by an operator; smartgw undrain"
+        missing.append(f"drain: {status} {cause}")
     if not known:
         missing.append("table: waiting one heartbeat interval to discover hosts")
         missing += without_table

@@ -28,15 +28,15 @@ class Reserved:
     zones: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, base_domains: Iterable[str], own_hostnames: Iterable[str]) -> Self:
+    def of(cls, base_domains: Iterable[str], gateway_hostnames: Iterable[str]) -> Self:
         """Return the reserved names for these domains and hostnames, given as
         lowercase A-labels.
         """
-        bases, own = tuple(base_domains), frozenset(own_hostnames)
-        names = ((name, f".{base}") for name in own | {*bases} for base in bases)
+        bases, hostnames = tuple(base_domains), frozenset(gateway_hostnames)
+        names = ((name, f".{base}") for name in hostnames | {*bases} for base in bases)
         labels = {name.removesuffix(zone) for name, zone in names if name.endswith(zone)}
         return cls(
-            frozenset(labels | {PROOF_LABEL}), own | {*bases}, tuple(f".{base}" for base in bases)
+            frozenset(labels | {PROOF_LABEL}), hostnames | {*bases}, tuple(f".{base}" for base in bases)
         )
 
     def has_label(self, label: str) -> bool:

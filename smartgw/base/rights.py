@@ -16,7 +16,7 @@ class Right(StrEnum):
     GATEWAYS = "gateways"
 
 
-EVERY_RIGHT: Final = frozenset(Right)
+ALL_RIGHTS: Final = frozenset(Right)
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,9 +24,9 @@ class ServiceRights:
     """A service's permissions. `tenants` is None for a platform service, which sees everything."""
 
     tenants: frozenset[str] | None = None
-    may: frozenset[Right] = EVERY_RIGHT
+    may: frozenset[Right] = ALL_RIGHTS
 
-    def sees(self, tenant: str | None) -> bool:
+    def can_access(self, tenant: str | None) -> bool:
         """Return whether the service can access a tenant's resources (None: the platform's)."""
         return self.tenants is None or tenant in self.tenants
 
@@ -36,10 +36,10 @@ class ServiceRights:
         return next(iter(self.tenants)) if self.tenants and len(self.tenants) == 1 else None
 
 
-UNBOUNDED: Final = ServiceRights()
+UNRESTRICTED_RIGHTS: Final = ServiceRights()
 
 
-def rights_of(claims: Mapping[str, object], most: frozenset[Right]) -> ServiceRights:
+def rights_from_claims(claims: Mapping[str, object], grantable: frozenset[Right]) -> ServiceRights:
     """Return the permissions in a token's claims, limited to those its issuer can grant.
 
     Raises:
@@ -48,18 +48,18 @@ def rights_of(claims: Mapping[str, object], most: frozenset[Right]) -> ServiceRi
     if "may" in claims:
         # Ignoring the claim would grant every permission to a token that was meant to be limited.
         raise ValueError("may: this claim was renamed to permissions")
-    tenants = _words(claims, "tenants")
-    may = _words(claims, "permissions")
-    return ServiceRights(tenants, frozenset(right for right in most if may is None or right in may))
+    tenants = _string_set(claims, "tenants")
+    may = _string_set(claims, "permissions")
+    return ServiceRights(tenants, frozenset(right for right in grantable if may is None or right in may))
 
 
-def _words(claims: Mapping[str, object], name: str) -> frozenset[str] | None:
+def _string_set(claims: Mapping[str, object], name: str) -> frozenset[str] | None:
     if name not in claims:
         return None
-    words = claims[name]
-    if not isinstance(words, list) or not all(isinstance(word, str) for word in words):
+    values = claims[name]
+    if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
         raise ValueError(f"{name}: must be a list of strings")
-    return frozenset(words)
+    return frozenset(values)
 
 
 DEFAULT_TENANT: Final = "default"

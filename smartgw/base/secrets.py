@@ -29,13 +29,13 @@ def check_secret_name(name: object) -> str:
     return name
 
 
-def secret_in(text: str) -> tuple[str, str | None]:
+def split_secret_reference(text: str) -> tuple[str, str | None]:
     """Split a string into its prefix and the referenced secret's name (None if there is none)."""
-    found = _IN_TEXT.search(text)
-    return (text, None) if found is None else (text[: found.start()], found[1])
+    match = _IN_TEXT.search(text)
+    return (text, None) if match is None else (text[: match.start()], match[1])
 
 
-def secrets_in(document: bytes | None) -> list[str]:
+def find_secret_references(document: bytes | None) -> list[str]:
     """Return the secret names referenced in a compact JSON document, including duplicates."""
     if not document or b"secret:" not in document:
         return []

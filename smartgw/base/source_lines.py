@@ -108,8 +108,8 @@ class SourceLines:
         self._value(path)
 
     def _value(self, path: _Path) -> None:
-        opening = self._tokens.pop()[0]
-        if opening not in ("[", "{"):
+        first_token = self._tokens.pop()[0]
+        if first_token not in ("[", "{"):
             # Numbers and dates consist of several tokens.
             while self._peek() not in ("", "\n", ",", "]", "}"):
                 self._tokens.pop()
@@ -117,7 +117,7 @@ class SourceLines:
         index = 0
         self._skip("\n")
         while self._peek() not in ("]", "}"):
-            if opening == "{":
+            if first_token == "{":
                 self._pair(path)
             else:
                 item = (*path, str(index))[:_MAX_DEPTH]
@@ -131,8 +131,8 @@ class SourceLines:
 def _tokens(text: str) -> Iterator[tuple[str, int]]:
     """Yield each token except comments, with the line on which it starts."""
     line = 1
-    for found in _TOKEN.finditer(text):
-        token = found[0]
+    for match in _TOKEN.finditer(text):
+        token = match[0]
         if not token.startswith("#"):
             yield token, line
         line += token.count("\n")

@@ -36,6 +36,6 @@ class TableQuota:
     def remove(self, tenant: str, entries: int = 1) -> None:
         """Count removed entries of a tenant."""
         self._total -= entries
-        left = self._by_tenant.pop(tenant, 0) - entries
-        if left > 0:
-            self._by_tenant[tenant] = left
+        remaining = self._by_tenant.pop(tenant, 0) - entries
+        if remaining > 0:
+            self._by_tenant[tenant] = remaining

@@ -20,11 +20,11 @@ _CONTEXT: Final = b"smartgw/vault/v1"
 _ID_CHARACTERS: Final = 16
 
 
-class Locked(Exception):
+class DecryptionError(Exception):
     """A secret cannot be decrypted. The message gives the reason and the fix."""
 
 
-class Vault:
+class Encryptor:
     """Encrypts with the first of `keys`, and decrypts with any of them.
 
     `key_id` is the id of the first key. `second` is the id of the second key, or None.
@@ -50,14 +50,14 @@ class Vault:
         key_id = sealed_by(sealed)
         box = self._boxes.get(key_id)
         if box is None:
-            raise Locked(
+            raise DecryptionError(
                 f"encrypted with key {key_id!a}, which this gateway does not have (it has "
                 f"{', '.join(self._boxes)}); set the same encryption.key_file on all gateways"
             )
         try:
             return box.decrypt(decode64(sealed[_ID_CHARACTERS:]), record.encode())
         except (CryptoError, ValueError):
-            raise Locked("corrupt, or encrypted for a different record") from None
+            raise DecryptionError("corrupt, or encrypted for a different record") from None
 
 
 def sealed_by(sealed: str) -> str:
@@ -65,33 +65,33 @@ def sealed_by(sealed: str) -> str:
     return sealed[:_ID_CHARACTERS]
 
 
-def reveal(vault: Vault | None, secrets: Iterable[Secret], name: str) -> str:
+def reveal(encryptor: Encryptor | None, secrets: Iterable[Secret], name: str) -> str:
     """Decrypt the secret with the given name. Raises LookupError with the reason."""
-    secret = next((one for one in secrets if one.name == name), None)
+    secret = next((candidate for candidate in secrets if candidate.name == name), None)
     if secret is None:
         raise LookupError(f"secret {name} does not exist")
-    if vault is None:
+    if encryptor is None:
         raise LookupError(
             f"secret {name} is encrypted, but this gateway has no encryption.key_file"
         )
     try:
-        return vault.open(secret.key, secret.sealed).decode()
-    except Locked as error:
+        return encryptor.open(secret.key, secret.sealed).decode()
+    except DecryptionError as error:
         raise LookupError(f"secret {name} is {error}") from None
 
 
-def make_vault(settings: Settings) -> Vault | None:
+def load_encryptor(settings: Settings) -> Encryptor | None:
     """Return the gateway's encryptor, or None if no shared key is configured.
 
     Raises:
         keyfile.KeyFileError: A key file cannot be loaded.
     """
     paths = key_files(settings)
-    return Vault(map(keyfile.load, paths)) if paths else None
+    return Encryptor(map(keyfile.load, paths)) if paths else None
 
 
 def key_files(settings: Settings) -> list[Path]:
     """Return the paths of the gateway's encryption keys, primary key first."""
     vault = settings.encryption
-    named = (vault.key_file or settings.identity.seed_file, vault.secondary_key_file)
-    return [path for path in named if path is not None]
+    paths = (vault.key_file or settings.identity.seed_file, vault.secondary_key_file)
+    return [path for path in paths if path is not None]

@@ -24,10 +24,10 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from smartgw.cli import credentials, local_gateway, progress
-from smartgw.cli.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Reached
+from smartgw.cli.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, ConnectionAddresses
 from smartgw.cli.errors import CommandError
-from smartgw.cli.operator_proof import NONCE_FIELD
-from smartgw.cli.output import complain, print_result
+from smartgw.cli.operator_proof import NONCE_HEADER
+from smartgw.cli.output import print_error, print_result
 from smartgw.cli.parser import JSON, Argument, Command, Handler, argument, inherited
 from smartgw.cli.suggest import did_you_mean
 
@@ -37,13 +37,13 @@ ENDPOINT_VARIABLE = "SMARTGW_ENDPOINT"
 TIMEOUT = 10.0
 LONG_TIMEOUT = 120.0
 """Timeout in seconds for non-JSON bodies. A zone with 100,000 records takes 10 s to parse."""
-MAX_ANSWER = 512 << 20
-PAGE = 1000
+MAX_RESPONSE_BYTES = 512 << 20
+LIST_PAGE_SIZE = 1000
 MAX_CONCURRENT = 8
 """The maximum number of gateways that a command queries concurrently."""
 MAX_NAMES = 20_000
 """The maximum number of names to search for a suggestion, which takes up to half a second."""
-_LISTS = {
+_LIST_ENDPOINTS = {
     "unknown_app": ("/api/v3/apps", "apps", "app_id"),
     "unknown_host": ("/api/v3/hosts", "hosts", "host_id"),
     "unknown_enrollment": ("/api/v3/enrollments", "enrollments", "host_id"),
@@ -51,13 +51,13 @@ _LISTS = {
     "unknown_zone": ("/api/v3/dns/zones", "zones", "zone"),
 }
 """Maps a 404 reason to the path, list field and ID field of the endpoint with the valid names."""
-_RELAYED = re.compile(r"/api/v3/(?:status|explain|requests|hosts(?:/[^/?]+)?)(?:\?.*)?")
+_RELAYED_PATHS = re.compile(r"/api/v3/(?:status|explain|requests|hosts(?:/[^/?]+)?)(?:\?.*)?")
 """Matches the operations that a gateway can relay to another gateway."""
 _ADDRESS = re.compile(
     r"(?:(?P<scheme>https?)://)?(?P<host>[\w.-]+|\[[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{1,5}))?/?",
     re.ASCII | re.IGNORECASE,
 )
-WHERE = f"""\
+GATEWAY_SELECTION_HELP = f"""\
 The command connects to --endpoint, ${ENDPOINT_VARIABLE}, the demo running in --dir, or the gateway
 on this machine, in that order of preference. It authenticates with --token-file, --token,
 ${TOKEN_VARIABLE} or ${TOKEN_FILE_VARIABLE}. Without a token, it uses the local gateway's operator
@@ -100,7 +100,7 @@ class ApiEndpoint:
 
 
 @dataclass(frozen=True, slots=True)
-class ApiAnswer:
+class ApiResponse:
     """A response from a gateway's API.
 
     Attributes:
@@ -111,15 +111,15 @@ class ApiAnswer:
     status: int
     body: Any
     etag: str | None
-    fields: Mapping[str, str] = field(default_factory=dict)
+    headers: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def error(self) -> str:
         """The error message, including every validation error."""
         error = self.body.get("error", {}) if isinstance(self.body, dict) else {}
         if faults := error.get("errors"):
-            told = ((each.get("pointer") or "the body", each.get("message")) for each in faults)
-            return "; ".join(f"{where}: {why}" for where, why in told)
+            details = ((item.get("pointer") or "the body", item.get("message")) for item in faults)
+            return "; ".join(f"{location}: {message}" for location, message in details)
         return str(error.get("message") or f"the gateway returned status {self.status}")
 
     def detail(self, name: str) -> Any:
@@ -131,7 +131,7 @@ class ApiAnswer:
 # ---- selecting gateways ----
 
 
-GATEWAY = (
+GATEWAY_OPTIONS = (
     argument(
         "--endpoint",
         metavar="HOST:PORT",
@@ -156,7 +156,7 @@ GATEWAY = (
 
 def action(text: str, *arguments: Argument, run: Handler | None = None) -> Command:
     """Return an action that calls the API. It also accepts the connection options."""
-    return Command(help=text, epilog=WHERE, arguments=(*arguments, *inherited(*GATEWAY)), run=run)
+    return Command(help=text, epilog=GATEWAY_SELECTION_HELP, arguments=(*arguments, *inherited(*GATEWAY_OPTIONS)), run=run)
 
 
 def endpoints(
@@ -174,21 +174,21 @@ def endpoints(
         CommandError: The options are invalid or ambiguous.
     """
     folder = args.dir or DEMO_FOLDER
-    demo = credentials.demo(folder, named=args.dir is not None)
-    token = credentials.named(args)
-    if named := args.endpoint or os.environ.get(ENDPOINT_VARIABLE):
-        if "@" in named:
+    demo = credentials.load_demo_credentials(folder, explicit=args.dir is not None)
+    token = credentials.explicit_token(args)
+    if explicit_address := args.endpoint or os.environ.get(ENDPOINT_VARIABLE):
+        if "@" in explicit_address:
             raise CommandError(
                 "the gateway address must not contain a username or password; pass a token with "
                 "--token-file"
             )
-        if token is None and named in demo.addresses:
+        if token is None and explicit_address in demo.addresses:
             token = demo.tokens.get(role)
-        return [ApiEndpoint(named, token)]
+        return [ApiEndpoint(explicit_address, token)]
     if demo.addresses:
         if token not in demo.tokens.values():
             # Never send the user's own token to an address that came from demo.json.
-            if option := credentials.given_by(args):
+            if option := credentials.token_option(args):
                 raise CommandError(
                     f"{option} requires --endpoint; the demo gateways in {folder} use their own "
                     "token"
@@ -206,69 +206,69 @@ def endpoints(
 # ---- single requests ----
 
 
-def ask(
+def send_api_request(
     endpoint: ApiEndpoint,
     method: str,
     path: str,
     body: Body = None,
-    fields: Mapping[str, str] | None = None,
-) -> ApiAnswer:
+    headers: Mapping[str, str] | None = None,
+) -> ApiResponse:
     """Send a request, falling back to the operator token if the gateway requires a token.
 
     Raises:
         Unreachable: The gateway did not respond.
     """
-    if endpoint.relay_to and _RELAYED.fullmatch(path):
+    if endpoint.relay_to and _RELAYED_PATHS.fullmatch(path):
         path += ("&" if "?" in path else "?") + urlencode({"gateway": endpoint.relay_to})
-    answer, proven = _ask(endpoint, method, path, body, fields or {})
-    return answer if proven is None else _ask(proven, method, path, body, fields or {})[0]
+    answer, authenticated = _send_once(endpoint, method, path, body, headers or {})
+    return answer if authenticated is None else _send_once(authenticated, method, path, body, headers or {})[0]
 
 
-def _ask(
+def _send_once(
     endpoint: ApiEndpoint,
     method: str,
     path: str,
     body: Body,
-    fields: Mapping[str, str],
-) -> tuple[ApiAnswer, ApiEndpoint | None]:
+    headers: Mapping[str, str],
+) -> tuple[ApiResponse, ApiEndpoint | None]:
     """Send a request once.
 
     Returns:
         The response and, after a 401, an endpoint with the operator token if it is available.
     """
-    sent = {"Accept": "application/json", **fields}
+    request_headers = {"Accept": "application/json", **headers}
     data = None
     if isinstance(body, bytes):
         data = body
     elif body is not None:
         data = json.dumps(body).encode()
-        sent["Content-Type"] = "application/json"
+        request_headers["Content-Type"] = "application/json"
     nonce = secrets.token_urlsafe(16)
-    sent |= (
-        {NONCE_FIELD: nonce}
+    request_headers |= (
+        {NONCE_HEADER: nonce}
         if endpoint.token is None
         else {"Authorization": f"Bearer {endpoint.token}"}
     )
     connection = None
-    left = False
+    write_sent = False
     try:
-        long = isinstance(body, bytes) or sent["Accept"] != "application/json"
+        is_bulk = isinstance(body, bytes) or request_headers["Accept"] != "application/json"
         with progress.waiting(f"waiting for {endpoint.address} ..."):
-            connection, reached = _connect(endpoint, LONG_TIMEOUT if long else endpoint.timeout)
-            left = method != "GET"
-            connection.request(method, path, data, sent)
+            connection, addresses = _connect(endpoint, LONG_TIMEOUT if is_bulk else endpoint.timeout)
+            write_sent = method != "GET"
+            connection.request(method, path, data, request_headers)
             response = connection.getresponse()
-            text = response.read(MAX_ANSWER)
-        told = {name.lower(): value for name, value in response.headers.items()}
-        wanted = sent["Accept"]
-        if wanted != "application/json" and told.get("content-type") == wanted:
-            value: Any = text
+            raw_body = response.read(MAX_RESPONSE_BYTES)
+        response_headers = {name.lower(): value for name, value in response.headers.items()}
+        accepted_type = request_headers["Accept"]
+        if accepted_type != "application/json" and response_headers.get("content-type") == accepted_type:
+            value: Any = raw_body
         else:
-            value = json.loads(text) if text else None
-        answer = ApiAnswer(response.status, value, response.headers.get("ETag"), told)
+            value = json.loads(raw_body) if raw_body else None
+        answer = ApiResponse(response.status, value, response.headers.get("ETag"), response_headers)
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = error.strerror if isinstance(error, OSError) and error.strerror else error
-        if left and not isinstance(error, ValueError):
+        if write_sent and not isinstance(error, ValueError):
             raise Unreachable(
                 (
                     f"{endpoint.address} did not respond ({reason}); the change may still have "
@@ -290,25 +290,25 @@ def _ask(
         )
     if answer.status != 401 or endpoint.token is not None:
         return answer, None
-    token = credentials.of_operator(told.get("www-authenticate", ""), nonce, reached)
-    return answer, None if token is None else ApiEndpoint(reached.address, token, endpoint.timeout)
+    token = credentials.load_operator_token(response_headers.get("www-authenticate", ""), nonce, addresses)
+    return answer, None if token is None else ApiEndpoint(addresses.address, token, endpoint.timeout)
 
 
-def _connect(endpoint: ApiEndpoint, timeout: float) -> tuple[http.client.HTTPConnection, Reached]:
+def _connect(endpoint: ApiEndpoint, timeout: float) -> tuple[http.client.HTTPConnection, ConnectionAddresses]:
     """Open a direct connection to the gateway, bypassing any HTTP proxy."""
-    found = _ADDRESS.fullmatch(endpoint.address)
-    if found is None or int(found["port"] or 80) not in range(1, 65_536):
+    match = _ADDRESS.fullmatch(endpoint.address)
+    if match is None or int(match["port"] or 80) not in range(1, 65_536):
         raise ValueError("expected HOST:PORT or an http:// or https:// URL")
-    tls = (found["scheme"] or "").lower() == "https"
-    host = found["host"].strip("[]")
-    port = int(found["port"] or (443 if tls else 80))
-    sock = _open(host, port, timeout)
+    tls = (match["scheme"] or "").lower() == "https"
+    host = match["host"].strip("[]")
+    port = int(match["port"] or (443 if tls else 80))
+    sock = _open_socket(host, port, timeout)
     try:
-        reached = Reached(sock.getsockname()[0], *sock.getpeername()[:2])
-        if endpoint.token is not None and not tls and credentials.is_readable(host, reached):
+        addresses = ConnectionAddresses(sock.getsockname()[0], *sock.getpeername()[:2])
+        if endpoint.token is not None and not tls and credentials.would_expose_token(host, addresses):
             raise CommandError(
                 f"refusing to send a token over plain HTTP: {host} resolves to the public address "
-                f"{reached.host}; use https://, or pass the IP address directly"
+                f"{addresses.host}; use https://, or pass the IP address directly"
             )
         if tls:
             sock = ssl.create_default_context().wrap_socket(sock, server_hostname=host)
@@ -317,10 +317,10 @@ def _connect(endpoint: ApiEndpoint, timeout: float) -> tuple[http.client.HTTPCon
         raise
     connection = http.client.HTTPConnection(host, port, timeout=timeout)
     connection.sock = sock
-    return connection, reached
+    return connection, addresses
 
 
-def _open(host: str, port: int, timeout: float) -> socket.socket:
+def _open_socket(host: str, port: int, timeout: float) -> socket.socket:
     if re.fullmatch(r"(?:.*\.)?localhost\.?", host, re.IGNORECASE):
         # Never resolve localhost through DNS (RFC 6761 6.3). Don't try ::1 either, because another
         # user's program could be listening on the same port there.
@@ -328,7 +328,7 @@ def _open(host: str, port: int, timeout: float) -> socket.socket:
     return socket.create_connection((host, port), timeout)
 
 
-def done(answer: ApiAnswer, expected: Sequence[int] = (200,)) -> Any:
+def response_body(answer: ApiResponse, expected: Sequence[int] = (200,)) -> Any:
     """Return the body of a successful response, or raise CommandError with the API error."""
     if answer.status in expected:
         return answer.body
@@ -365,7 +365,7 @@ class ApiClient:
 
     def request(
         self, method: str, path: str, body: Body = None, headers: Mapping[str, str] | None = None
-    ) -> ApiAnswer:
+    ) -> ApiResponse:
         """Send a request and return the response, regardless of its status.
 
         Raises:
@@ -375,19 +375,19 @@ class ApiClient:
         for gateway in others:
             self.responder = gateway
             try:
-                return ask(gateway, method, path, body, headers)
+                return send_api_request(gateway, method, path, body, headers)
             except Unreachable as error:
                 if error.changed:
                     raise
         self.responder = last
-        return ask(last, method, path, body, headers)
+        return send_api_request(last, method, path, body, headers)
 
-    def result(self, answer: ApiAnswer, *, name: str | None = None) -> Any:
+    def result(self, answer: ApiResponse, *, name: str | None = None) -> Any:
         """Return the body of a successful response."""
         reason = answer.detail("reason")
-        if name is not None and answer.status == 404 and reason in _LISTS:
+        if name is not None and answer.status == 404 and reason in _LIST_ENDPOINTS:
             raise CommandError(answer.error + suggestion(name, self.names(reason)))
-        return done(answer, (200, 201, 204))
+        return response_body(answer, (200, 201, 204))
 
     def get(
         self, path: str, *, headers: Mapping[str, str] | None = None, name: str | None = None
@@ -403,7 +403,7 @@ class ApiClient:
     def delete(self, path: str, *, name: str | None = None) -> Any:
         return self.result(self.request("DELETE", path), name=name)
 
-    def create(self, path: str, body: Body) -> ApiAnswer:
+    def create(self, path: str, body: Body) -> ApiResponse:
         """Create a resource. The response status is 412 if it already exists."""
         return self.request("PUT", path, body, {"If-None-Match": "*"})
 
@@ -415,7 +415,7 @@ class ApiClient:
         create: bool = False,
         query: str = "",
         name: str | None = None,
-    ) -> ApiAnswer:
+    ) -> ApiResponse:
         """Read a resource and write it back, unless someone else has changed it in between.
 
         Args:
@@ -425,12 +425,12 @@ class ApiClient:
             query: The query string of the write, including "?".
             name: The ID that the user typed.
         """
-        read = self.request("GET", path)
+        current = self.request("GET", path)
         gateway = self.responder
-        if create and read.status == 404:
-            return ask(gateway, "PUT", path + query, change({}), {"If-None-Match": "*"})
-        body = change(self.result(read, name=name))
-        return ask(gateway, "PUT", path + query, body, {"If-Match": str(read.etag)})
+        if create and current.status == 404:
+            return send_api_request(gateway, "PUT", path + query, change({}), {"If-None-Match": "*"})
+        body = change(self.result(current, name=name))
+        return send_api_request(gateway, "PUT", path + query, body, {"If-Match": str(current.etag)})
 
     def pages(
         self, path: str, filters: Mapping[str, str] | None = None, *, name: str | None = None
@@ -438,7 +438,7 @@ class ApiClient:
         """Yield the pages of a list."""
         cursor: str | None = ""
         while cursor is not None:
-            query = urlencode({"limit": PAGE, **(filters or {}), "cursor": cursor})
+            query = urlencode({"limit": LIST_PAGE_SIZE, **(filters or {}), "cursor": cursor})
             page = self.get(f"{path}?{query}", name=name)
             yield page
             cursor = page["next_cursor"]
@@ -453,7 +453,7 @@ class ApiClient:
 
     def names(self, reason: str) -> Iterator[str]:
         """Yield the existing names of the resource type that a 404 `reason` refers to."""
-        path, key, id_field = _LISTS[reason]
+        path, key, id_field = _LIST_ENDPOINTS[reason]
         return (str(item[id_field]) for page in self.pages(path) for item in page[key])
 
     def app_hostnames(self) -> Iterator[tuple[str, list[str]]]:
@@ -479,12 +479,12 @@ class ApiClient:
         owner = self.get(f"/api/v3/discovery/owner?{urlencode({'app': app_id})}")["owner"]
         return None if owner is None else str(owner)
 
-    def report_absent(self, command: str) -> int:
+    def report_unreachable(self, command: str) -> int:
         """Report any gateways that fail a health check, and return the exit code."""
         if len(self.gateways) == 1:
             return 0
-        return name_silent(
-            command, ask_each(self.gateways, lambda one: ApiClient(one).get("/healthz"))
+        return report_failed_gateways(
+            command, query_gateways(self.gateways, lambda gateway: ApiClient(gateway).get("/healthz"))
         )
 
 
@@ -506,15 +506,15 @@ def suggestion(typed: str, names: Iterable[str]) -> str:
         return ""
 
 
-def print_list(args: argparse.Namespace, found: Mapping[str, Any], lines: Iterable[str]) -> int:
+def print_list(args: argparse.Namespace, listing: Mapping[str, Any], lines: Iterable[str]) -> int:
     """Print the result of `list_all`, with a warning if it may be stale, and return 0."""
-    age = found["age_seconds"]
+    age = listing["age_seconds"]
     warning = [f"NATS is unavailable; this data is from {age:.0f} s ago"] if age >= 1 else []
-    return print_result(args, found, [*warning, *lines])
+    return print_result(args, listing, [*warning, *lines])
 
 
-def ask_each(
-    gateways: Sequence[ApiEndpoint], question: Callable[[ApiEndpoint], Mapping[str, Any]]
+def query_gateways(
+    gateways: Sequence[ApiEndpoint], query: Callable[[ApiEndpoint], Mapping[str, Any]]
 ) -> list[dict[str, Any]]:
     """Query all gateways concurrently.
 
@@ -524,10 +524,10 @@ def ask_each(
     futures = [Future[Mapping[str, Any]]() for _ in gateways]
     slots = threading.Semaphore(MAX_CONCURRENT)
 
-    def wait_for(future: Future[Mapping[str, Any]], gateway: ApiEndpoint) -> None:
+    def run_query(future: Future[Mapping[str, Any]], gateway: ApiEndpoint) -> None:
         try:
             with slots:
-                future.set_result(question(gateway))
+                future.set_result(query(gateway))
         except CommandError as error:
             future.set_result({"error": str(error)})
         except BaseException as error:
@@ -535,22 +535,22 @@ def ask_each(
 
     for future, gateway in zip(futures, gateways, strict=True):
         # Use daemon threads so that Ctrl-C exits without waiting for pending queries.
-        threading.Thread(target=wait_for, args=(future, gateway), daemon=True).start()
+        threading.Thread(target=run_query, args=(future, gateway), daemon=True).start()
     return [
         {"endpoint": gateway.relay_to or gateway.address, **future.result()}
         for future, gateway in zip(futures, gateways, strict=True)
     ]
 
 
-def name_silent(command: str, found: Sequence[Mapping[str, Any]]) -> int:
+def report_failed_gateways(command: str, results: Sequence[Mapping[str, Any]]) -> int:
     """Report the gateways that did not respond, and return the exit code."""
-    failed = [gateway for gateway in found if "error" in gateway]
+    failed = [gateway for gateway in results if "error" in gateway]
     # If every gateway returned the same error, the request is at fault, so report it once.
-    if len(failed) == len(found) and len({gateway["error"] for gateway in failed}) == 1:
-        complain(f"smartgw {command}", failed[0]["error"])
+    if len(failed) == len(results) and len({gateway["error"] for gateway in failed}) == 1:
+        print_error(f"smartgw {command}", failed[0]["error"])
         return 1
     for gateway in failed:
         # Drop the hint about --endpoint, because the user did not select these gateways.
         address, error = gateway["endpoint"], gateway["error"].partition("; ")[0]
-        complain(f"smartgw {command}", error if address in error else f"{address}: {error}")
+        print_error(f"smartgw {command}", error if address in error else f"{address}: {error}")
     return 1 if failed else 0

@@ -22,12 +22,12 @@ from urllib.parse import unquote
 
 from smartgw.cli.errors import CommandError
 from smartgw.cli.operator_proof import FILE_NAME, proof
-from smartgw_hosts.protocol.addresses import authority_of
+from smartgw_hosts.protocol.addresses import format_authority
 
 TOKEN_VARIABLE = "SMARTGW_TOKEN"
 TOKEN_FILE_VARIABLE = "SMARTGW_TOKEN_FILE"
-MAX_TOKEN = 16_384
-MAX_DEMO = 1 << 20
+MAX_TOKEN_LENGTH = 16_384
+MAX_DEMO_FILE_BYTES = 1 << 20
 # RFC 6750 2.1.
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 _CHALLENGE = re.compile(r'operator="([^"]*)", proof="([0-9a-f]{64})"')
@@ -42,36 +42,36 @@ class DemoCredentials:
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class ConnectionAddresses:
     """The local and remote addresses of a connection to a gateway."""
 
-    own_host: str
+    local_host: str
     host: str
     port: int
 
     @property
     def address(self) -> str:
-        return authority_of(self.host, self.port)
+        return format_authority(self.host, self.port)
 
     @property
-    def here(self) -> bool:
+    def is_local(self) -> bool:
         """Whether the gateway is on this machine."""
-        return ip_address(self.host).is_loopback or self.host == self.own_host
+        return ip_address(self.host).is_loopback or self.host == self.local_host
 
 
-def demo(folder: Path, *, named: bool) -> DemoCredentials:
+def load_demo_credentials(folder: Path, *, explicit: bool) -> DemoCredentials:
     """Read demo.json from a directory, returning empty credentials if it is missing or invalid.
 
     A file owned by another user is ignored unless `explicit` says that the user chose the
     directory.
     """
     try:
-        data = read_own(folder / "demo.json", MAX_DEMO, foreign=named)
-        facts = json.loads(data)
-        addresses = tuple(str(cluster["internal"]) for cluster in facts["clusters"])
+        data = read_trusted_file(folder / "demo.json", MAX_DEMO_FILE_BYTES, allow_other_owner=explicit)
+        document = json.loads(data)
+        addresses = tuple(str(cluster["internal"]) for cluster in document["clusters"])
         tokens = {
             role: token
-            for role, token in (facts.get("tokens") or {}).items()
+            for role, token in (document.get("tokens") or {}).items()
             if isinstance(token, str) and _TOKEN.fullmatch(token)
         }
         return DemoCredentials(addresses, tokens)
@@ -79,12 +79,12 @@ def demo(folder: Path, *, named: bool) -> DemoCredentials:
         return DemoCredentials()
 
 
-def own_users() -> set[int]:
+def current_user_ids() -> set[int]:
     """Return the current user's IDs, including the original user ID under sudo."""
     return {os.geteuid(), int(os.environ.get("SUDO_UID") or os.geteuid())}
 
 
-def read_own(path: Path, most: int, *, foreign: bool = False) -> bytes:
+def read_trusted_file(path: Path, max_bytes: int, *, allow_other_owner: bool = False) -> bytes:
     """Read up to `max_bytes` from a regular file.
 
     Raises:
@@ -92,53 +92,53 @@ def read_own(path: Path, most: int, *, foreign: bool = False) -> bytes:
             `allow_other_owner` is false.
     """
     with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
-        found = os.fstat(file.fileno())
-        own = found.st_uid in own_users() and not found.st_mode & 0o022
-        if not stat.S_ISREG(found.st_mode) or not (foreign or own):
+        file_stat = os.fstat(file.fileno())
+        is_trusted = file_stat.st_uid in current_user_ids() and not file_stat.st_mode & 0o022
+        if not stat.S_ISREG(file_stat.st_mode) or not (allow_other_owner or is_trusted):
             raise PermissionError(EPERM, "the file is owned or writable by another user", str(path))
-        return file.read(most)
+        return file.read(max_bytes)
 
 
-def given_by(args: argparse.Namespace) -> str | None:
+def token_option(args: argparse.Namespace) -> str | None:
     """Return the name of the option that supplied a token, or None."""
     if args.token is not None:
         return "--token"
     return None if args.token_file is None else "--token-file"
 
 
-def named(args: argparse.Namespace) -> str | None:
+def explicit_token(args: argparse.Namespace) -> str | None:
     """Return the token from the command line or the environment, or None.
 
     Raises:
         CommandError: The token is malformed, or its file cannot be read.
     """
     if args.token is not None:
-        return _checked("--token", str(args.token))
+        return _validate_token("--token", str(args.token))
     path = args.token_file
     if path is None:
         if token := os.environ.get(TOKEN_VARIABLE):
-            return _checked(f"${TOKEN_VARIABLE}", token)
+            return _validate_token(f"${TOKEN_VARIABLE}", token)
         path = os.environ.get(TOKEN_FILE_VARIABLE)
     if not path:
         return None
     try:
         with open(path, encoding="ascii") as file:
-            return _checked(str(path), file.read(MAX_TOKEN + 1).strip())
+            return _validate_token(str(path), file.read(MAX_TOKEN_LENGTH + 1).strip())
     except (OSError, UnicodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not an ASCII text file"
         raise CommandError(f"{path}: cannot read the token: {reason}") from None
 
 
-def _checked(where: str, token: str) -> str:
+def _validate_token(source: str, token: str) -> str:
     """Validate the token's format and return it. Errors never include the token."""
-    if len(token) > MAX_TOKEN or not _TOKEN.fullmatch(token):
+    if len(token) > MAX_TOKEN_LENGTH or not _TOKEN.fullmatch(token):
         raise CommandError(
-            f"{where}: does not contain a valid token; create one with `smartgw dev-tokens create`"
+            f"{source}: does not contain a valid token; create one with `smartgw dev-tokens create`"
         )
     return token
 
 
-def is_readable(host: str, reached: Reached) -> bool:
+def would_expose_token(host: str, addresses: ConnectionAddresses) -> bool:
     """Return whether a token sent over plain HTTP would cross the public internet.
 
     Only hostnames that resolve to a public address count. A literal IP address is treated as a
@@ -147,11 +147,11 @@ def is_readable(host: str, reached: Reached) -> bool:
     try:
         ip_address(host)
     except ValueError:
-        return ip_address(reached.host).is_global
+        return ip_address(addresses.host).is_global
     return False
 
 
-def of_operator(challenge: str, nonce: str, reached: Reached) -> str | None:
+def load_operator_token(challenge: str, nonce: str, addresses: ConnectionAddresses) -> str | None:
     """Return the operator token if the gateway has proved that it knows the token.
 
     Args:
@@ -159,10 +159,10 @@ def of_operator(challenge: str, nonce: str, reached: Reached) -> str | None:
         nonce: The nonce that was sent with the request.
         addresses: The addresses of the connection.
     """
-    found = _CHALLENGE.search(challenge)
-    path = Path(unquote(found[1])) if found else Path()
+    match = _CHALLENGE.search(challenge)
+    path = Path(unquote(match[1])) if match else Path()
     # Any server can return a 401, so don't let it make us open an arbitrary file.
-    if found is None or path.name != FILE_NAME or not reached.here:
+    if match is None or path.name != FILE_NAME or not addresses.is_local:
         return None
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW)
@@ -170,9 +170,9 @@ def of_operator(challenge: str, nonce: str, reached: Reached) -> str | None:
             mode = os.fstat(descriptor).st_mode
             if not stat.S_ISREG(mode) or mode & 0o077:
                 return None
-            token = str(json.loads(file.read(MAX_TOKEN))["token"])
+            token = str(json.loads(file.read(MAX_TOKEN_LENGTH))["token"])
     except (OSError, ValueError, LookupError, TypeError):
         return None
-    wanted = proof(token, nonce, reached.host, reached.port)
-    proven = wanted is not None and hmac.compare_digest(wanted, found[2])
+    expected = proof(token, nonce, addresses.host, addresses.port)
+    proven = expected is not None and hmac.compare_digest(expected, match[2])
     return token if proven and _TOKEN.fullmatch(token) else None

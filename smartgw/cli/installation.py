@@ -5,10 +5,10 @@ from dataclasses import replace
 from typing import Any
 
 from smartgw.cli import output
-from smartgw.cli.client import ApiEndpoint, ask, ask_each, done
+from smartgw.cli.client import ApiEndpoint, send_api_request, query_gateways, response_body
 
-CLUSTER_HEADS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
-GATEWAY_HEADS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")
+CLUSTER_COLUMNS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
+GATEWAY_COLUMNS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")
 MAX_ROWS = 60
 PATH = "/api/v3/installation"
 
@@ -16,17 +16,17 @@ Overview = Mapping[str, Any]
 """The body of `GET /api/v3/installation`."""
 
 
-def read(endpoint: ApiEndpoint) -> Overview:
+def fetch_overview(endpoint: ApiEndpoint) -> Overview:
     """Fetch the installation overview from a gateway. Raises CommandError on failure."""
-    answer = ask(endpoint, "GET", PATH)
+    answer = send_api_request(endpoint, "GET", PATH)
     if answer.status != 404:
-        overview: Overview = done(answer)
+        overview: Overview = response_body(answer)
         return overview
     # Older gateways cannot query other gateways.
     return {"answered_by": "", "connected": False, "clusters": [], "gateways": []}
 
 
-def name_of(gateway: Mapping[str, Any]) -> str:
+def qualified_name(gateway: Mapping[str, Any]) -> str:
     """Return the `cluster/gateway` name of an overview entry."""
     return f"{gateway['cluster']}/{gateway['gateway']}"
 
@@ -35,9 +35,9 @@ def merge(overviews: Sequence[Overview]) -> Overview:
     """Merge several overviews, keeping the most recent report for each gateway."""
     gateways: dict[str, Mapping[str, Any]] = {}
     rows = (gateway for overview in overviews for gateway in overview["gateways"])
-    for gateway in sorted(rows, key=lambda one: (not one["stats"], one["last_seen_seconds"])):
-        gateways.setdefault(name_of(gateway), gateway)
-    clusters = {one["id"]: one for overview in overviews for one in overview["clusters"]}
+    for gateway in sorted(rows, key=lambda entry: (not entry["stats"], entry["last_seen_seconds"])):
+        gateways.setdefault(qualified_name(gateway), gateway)
+    clusters = {entry["id"]: entry for overview in overviews for entry in overview["clusters"]}
     return {
         "connected": any(overview["connected"] for overview in overviews),
         "clusters": list(clusters.values()),
@@ -45,8 +45,8 @@ def merge(overviews: Sequence[Overview]) -> Overview:
     }
 
 
-def others(
-    answered: Sequence[tuple[ApiEndpoint, Overview]], *, every_gateway: bool = False
+def relayed_endpoints(
+    responses: Sequence[tuple[ApiEndpoint, Overview]], *, every_gateway: bool = False
 ) -> tuple[list[ApiEndpoint], list[str]]:
     """Find the gateways to query by relay, in addition to those that responded directly.
 
@@ -54,105 +54,105 @@ def others(
         One responsive gateway per remaining cluster (or all of them, with `every_gateway`), and the
         clusters in which no gateway responds.
     """
-    direct = {overview["answered_by"] for _, overview in answered}
+    direct = {overview["answered_by"] for _, overview in responses}
     covered = {name.partition("/")[0] for name in direct}
     relayed: dict[str, ApiEndpoint] = {}
-    for endpoint, overview in answered:
-        for gateway in sorted(overview["gateways"], key=lambda one: one["state"] != "ready"):
-            name = name_of(gateway)
+    for endpoint, overview in responses:
+        for gateway in sorted(overview["gateways"], key=lambda entry: entry["state"] != "ready"):
+            name = qualified_name(gateway)
             wanted = every_gateway or gateway["cluster"] not in covered
             if wanted and gateway["stats"] and name not in direct:
                 relayed.setdefault(name, replace(endpoint, relay_to=name, name=name))
                 covered.add(gateway["cluster"])
-    merged = merge([overview for _, overview in answered])
-    clusters = {one["id"] for one in merged["clusters"] if one["state"] != "gone"}
+    merged = merge([overview for _, overview in responses])
+    clusters = {entry["id"] for entry in merged["clusters"] if entry["state"] != "gone"}
     clusters |= {
-        one["cluster"]
-        for one in merged["gateways"]
-        if one["state"] != "stopped" and not one["remote"]
+        entry["cluster"]
+        for entry in merged["gateways"]
+        if entry["state"] != "stopped" and not entry["remote"]
     }
     return list(relayed.values()), sorted(clusters - covered)
 
 
-def everywhere(
+def all_endpoints(
     endpoints: Sequence[ApiEndpoint], *, every_gateway: bool = False
 ) -> tuple[list[ApiEndpoint], list[str]]:
     """Return `endpoints` plus the relayed endpoints, and the clusters that cannot be queried."""
     if len(endpoints) > 1 and not every_gateway:
         # Several endpoints mean a demo, which already has one endpoint per cluster.
         return list(endpoints), []
-    found = ask_each(endpoints, read)
-    answered = [pair for pair in zip(endpoints, found, strict=True) if "error" not in pair[1]]
-    relayed, missing = others(answered, every_gateway=every_gateway)
+    overviews = query_gateways(endpoints, fetch_overview)
+    responses = [pair for pair in zip(endpoints, overviews, strict=True) if "error" not in pair[1]]
+    relayed, missing = relayed_endpoints(responses, every_gateway=every_gateway)
     direct = [
         replace(endpoint, name=overview.get("answered_by", ""))
-        for endpoint, overview in zip(endpoints, found, strict=True)
+        for endpoint, overview in zip(endpoints, overviews, strict=True)
     ]
     return [*direct, *relayed], missing
 
 
-def warn_of_missing(command: str, clusters: Sequence[str]) -> None:
+def warn_about_missing_clusters(command: str, clusters: Sequence[str]) -> None:
     """Print a warning that the output does not cover these clusters."""
     if clusters:
-        output.complain(
+        output.print_error(
             f"smartgw {command}",
             f"the output does not cover {', '.join(clusters)}, where no gateway responds over "
             "NATS; see smartgw status",
         )
 
 
-def clusters_rows(
+def cluster_rows(
     overview: Overview, problems: Iterable[Mapping[str, Any]]
 ) -> Iterator[tuple[str, ...]]:
     """Yield a table row for each cluster, in the order of CLUSTER_COLUMNS."""
-    states = {one["id"]: one["state"] for one in overview["clusters"]}
+    states = {entry["id"]: entry["state"] for entry in overview["clusters"]}
     for problem in problems:
         if problem["id"] == "cluster_unreachable" and problem["resolved_at"] is None:
             states[problem["subject"]["name"]] = "unreachable"
     for cluster, (gateways, total) in _by_cluster(overview).items():
-        counted = _count(gateways, total, connected=overview["connected"])
-        yield cluster, states.get(cluster, "alone"), counted, *_figures(gateways)
+        ready_count = _format_ready_count(gateways, total, connected=overview["connected"])
+        yield cluster, states.get(cluster, "alone"), ready_count, *_stats_cells(gateways)
 
 
 def _by_cluster(overview: Overview) -> dict[str, tuple[list[Mapping[str, Any]], int]]:
     """Return the gateways of each cluster, and how many the cluster should have."""
-    listed = {one["id"]: one["addresses"] for one in overview["clusters"]}
-    members: dict[str, list[Mapping[str, Any]]] = {cluster: [] for cluster in listed}
+    expected_counts = {entry["id"]: entry["addresses"] for entry in overview["clusters"]}
+    members: dict[str, list[Mapping[str, Any]]] = {cluster: [] for cluster in expected_counts}
     for gateway in overview["gateways"]:
         # Remote gateways serve other clients, so they add no redundancy to their cluster.
         if gateway["stats"] or not gateway["remote"]:
             members.setdefault(gateway["cluster"], []).append(gateway)
-    found = {}
+    result = {}
     for cluster, gateways in members.items():
-        running = sum(one["state"] != "stopped" for one in gateways)
+        running = sum(entry["state"] != "stopped" for entry in gateways)
         # A stopped gateway has usually been replaced, so count it only if the cluster would
         # otherwise lack redundancy.
-        found[cluster] = gateways, max(running, min(2, len(gateways)), listed.get(cluster, 0))
-    return found
+        result[cluster] = gateways, max(running, min(2, len(gateways)), expected_counts.get(cluster, 0))
+    return result
 
 
-def _count(gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool) -> str:
+def _format_ready_count(gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool) -> str:
     if connected and total and not gateways:
         # The gateways may be down or use a different NATS. `cluster_unreachable` shows which.
         return "no reports"
-    ready = sum(one["state"] == "ready" for one in gateways)
-    unknown = 0 if connected else total - sum(one["state"] != "unknown" for one in gateways)
+    ready = sum(entry["state"] == "ready" for entry in gateways)
+    unknown = 0 if connected else total - sum(entry["state"] != "unknown" for entry in gateways)
     if unknown:
         return f"{ready} ready, {unknown} unknown" if ready else "unknown"
     return f"{ready} of {total} ready"
 
 
-def _figures(gateways: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, str]:
-    figures = [one["stats"] for one in gateways if one["stats"]]
-    if not figures:
+def _stats_cells(gateways: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, str]:
+    stats = [entry["stats"] for entry in gateways if entry["stats"]]
+    if not stats:
         return "-", "-", "-", "-"
     # Each gateway has its own view of the same hosts.
-    fullest = max(figures, key=lambda one: (one["hosts"], one["healthy_hosts"]))
+    most_complete = max(stats, key=lambda entry: (entry["hosts"], entry["healthy_hosts"]))
     return (
-        f"{fullest['healthy_hosts']} of {fullest['hosts']} healthy",
-        str(max(one["apps"] for one in figures)),
-        f"{sum(one['requests'] for one in figures):,}",
-        f"{sum(one['failed'] for one in figures):,}",
+        f"{most_complete['healthy_hosts']} of {most_complete['hosts']} healthy",
+        str(max(entry["apps"] for entry in stats)),
+        f"{sum(entry['requests'] for entry in stats):,}",
+        f"{sum(entry['failed'] for entry in stats):,}",
     )
 
 
@@ -161,8 +161,8 @@ def warnings(overview: Overview) -> Iterator[str]:
     if not overview["connected"]:
         return
     for cluster, (gateways, total) in _by_cluster(overview).items():
-        ready = [one["gateway"] for one in gateways if one["state"] == "ready"]
-        down = [one["gateway"] for one in gateways if one["state"] in ("not_responding", "silent")]
+        ready = [entry["gateway"] for entry in gateways if entry["state"] == "ready"]
+        down = [entry["gateway"] for entry in gateways if entry["state"] in ("not_responding", "silent")]
         if down:
             more = f" and {len(down) - 5} more" if down[5:] else ""
             yield f"No response from {', '.join(down[:5])}{more} in cluster {cluster}."
@@ -174,22 +174,22 @@ def warnings(overview: Overview) -> Iterator[str]:
 
 def gateways_table(overview: Overview) -> Iterable[str]:
     """Return a table of gateways, starting with those that are not ready."""
-    gateways = sorted(overview["gateways"], key=lambda one: one["state"] == "ready")
+    gateways = sorted(overview["gateways"], key=lambda entry: entry["state"] == "ready")
     rows = [
         (
-            name_of(one),
-            one["state"].replace("_", " ") + (" (remote)" if one["remote"] else ""),
-            "now" if one["stats"] else f"{output.duration(one['last_seen_seconds'])} ago",
-            one["release"] or "-",
-            _redis(one["stats"] and one["stats"]["redis"]),
+            qualified_name(entry),
+            entry["state"].replace("_", " ") + (" (remote)" if entry["remote"] else ""),
+            "now" if entry["stats"] else f"{output.duration(entry['last_seen_seconds'])} ago",
+            entry["release"] or "-",
+            _format_redis(entry["stats"] and entry["stats"]["redis"]),
         )
-        for one in gateways
+        for entry in gateways
     ]
-    nothing = "This gateway is too old to list the gateways; upgrade it."
-    return output.listing(GATEWAY_HEADS, rows, nothing, MAX_ROWS)
+    empty_message = "This gateway is too old to list the gateways; upgrade it."
+    return output.listing(GATEWAY_COLUMNS, rows, empty_message, MAX_ROWS)
 
 
-def _redis(redis: Mapping[str, Any] | None) -> str:
+def _format_redis(redis: Mapping[str, Any] | None) -> str:
     if redis is None:
         return "-"
     if redis["kind"] == "memory":

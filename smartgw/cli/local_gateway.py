@@ -18,7 +18,7 @@ from smartgw.cli.errors import CommandError
 CONFIG_VARIABLE = "SMARTGW_CONFIG"
 LISTEN_VARIABLE = "SMARTGW_LISTEN__INTERNAL"
 SYSTEM_CONFIG = Path("/etc/smartgw/smartgw.toml")
-_MAX_FILE = 1 << 20
+_MAX_FILE_BYTES = 1 << 20
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
@@ -35,15 +35,15 @@ def find(default: str, *, exact: bool = False) -> str:
         return _connectable(address)
     if path := os.environ.get(CONFIG_VARIABLE):
         try:
-            return _configured(Path(path), default)
+            return _configured_address(Path(path), default)
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else "invalid TOML"
             raise CommandError(
                 f"cannot read listen.internal from ${CONFIG_VARIABLE} ({path}: {reason}); "
                 "name the gateway with --endpoint HOST:PORT"
             ) from None
-    installations = _running()
-    for address in _of_system(default):
+    installations = _running_gateways()
+    for address in _system_addresses(default):
         installations.setdefault(address, "")
     if not installations or default in installations:
         return default
@@ -55,18 +55,18 @@ def find(default: str, *, exact: bool = False) -> str:
     return min(installations)
 
 
-def _running() -> dict[str, str]:
+def _running_gateways() -> dict[str, str]:
     """Map the address of each of the current user's running gateways to its installation."""
-    found = {}
-    for folder in scratch.folders_in_use(credentials.own_users()):
+    installations = {}
+    for folder in scratch.folders_in_use(credentials.current_user_ids()):
         try:
-            content = credentials.read_own(folder / scratch.ENDPOINT_FILE, _MAX_FILE)
+            content = credentials.read_trusted_file(folder / scratch.ENDPOINT_FILE, _MAX_FILE_BYTES)
             address, installation = content.decode().split()
         except (OSError, ValueError):
             continue
         if _is_local(address):
-            found[_connectable(address)] = installation
-    return found
+            installations[_connectable(address)] = installation
+    return installations
 
 
 def _is_local(address: str) -> bool:
@@ -83,21 +83,21 @@ def _is_local(address: str) -> bool:
     return True
 
 
-def _of_system(default: str) -> set[str]:
+def _system_addresses(default: str) -> set[str]:
     """Return the address from the system configuration file, unless it is world-writable."""
     try:
         if any(
             path.stat().st_mode & stat.S_IWOTH for path in (SYSTEM_CONFIG, SYSTEM_CONFIG.parent)
         ):
             return set()
-        return {_configured(SYSTEM_CONFIG, default)}
+        return {_configured_address(SYSTEM_CONFIG, default)}
     except (OSError, ValueError):
         return set()
 
 
-def _configured(path: Path, default: str) -> str:
+def _configured_address(path: Path, default: str) -> str:
     """Read `listen.internal` from a configuration file. Raises OSError or ValueError."""
-    settings = tomllib.loads(credentials.read_own(path, _MAX_FILE, foreign=True).decode())
+    settings = tomllib.loads(credentials.read_trusted_file(path, _MAX_FILE_BYTES, allow_other_owner=True).decode())
     listen = settings.get("listen")
     address = listen.get("internal") if isinstance(listen, dict) else None
     return _connectable(address) if isinstance(address, str) else default

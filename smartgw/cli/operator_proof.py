@@ -10,7 +10,7 @@ from ipaddress import IPv6Address, ip_address
 from typing import Final
 
 FILE_NAME: Final = "operator.json"
-NONCE_FIELD: Final = "X-Smartgw-Nonce"
+NONCE_HEADER: Final = "X-Smartgw-Nonce"
 _NONCE: Final = re.compile(r"[A-Za-z0-9_-]{16,64}")
 
 
@@ -22,5 +22,5 @@ def proof(token: str, nonce: str, host: str, port: int) -> str | None:
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         # A dual-stack listener sees IPv4 clients as IPv4-mapped addresses.
         address = address.ipv4_mapped
-    proven = f"smartgw operator\n{nonce}\n{address}\n{port}"
-    return hmac.new(token.encode(), proven.encode(), hashlib.sha256).hexdigest()
+    message = f"smartgw operator\n{nonce}\n{address}\n{port}"
+    return hmac.new(token.encode(), message.encode(), hashlib.sha256).hexdigest()

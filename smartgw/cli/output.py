@@ -14,13 +14,13 @@ WIDTH = 80
 """The line width when writing to a pipe or file."""
 MIN_WIDTH = 20
 MAX_ROWS = 200
-_BETWEEN = "  "
-_KEPT = 12
+_COLUMN_GAP = "  "
+_LAST_COLUMN_WIDTH = 12
 """The maximum width reserved for the last column of a table."""
-_SHORT = 4
+_SHORT_CELL_LENGTH = 4
 _INDENT = "    "
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d)?( UTC)?")
-_GLUE = "\0"
+_NO_BREAK = "\0"
 """A placeholder for a non-breaking space. `sanitize` removes it from all input."""
 
 
@@ -34,24 +34,24 @@ def width(file: TextIO | None = None) -> int:
     return max(MIN_WIDTH, columns) if columns else WIDTH
 
 
-def clean(text: str) -> str:
+def sanitize(text: str) -> str:
     """Replace control characters, because some of the text comes from untrusted hosts."""
     return "".join(char if char.isprintable() else "?" for char in text)
 
 
-def show(lines: Iterable[str]) -> None:
+def print_lines(lines: Iterable[str]) -> None:
     """Print lines, wrapping them to the terminal width."""
     for line in lines:
-        print("\n".join(folded(clean(line), width())))
+        print("\n".join(wrap_line(sanitize(line), width())))
 
 
-def redraw(lines: Iterable[str], below: int) -> None:
+def redraw(lines: Iterable[str], reserved_lines: int) -> None:
     """Clear the terminal and print as many lines as fit, leaving `reserved_lines` free."""
-    most = os.get_terminal_size(sys.stdout.fileno()).lines - below - 1
-    found = [part for line in lines for part in folded(clean(line), width())]
-    if len(found) > most:
-        found[most - 1 :] = [f"... and {len(found) - most + 1} more lines; see smartgw top"]
-    print("\x1b[2J\x1b[H" + "\n".join(found))
+    max_lines = os.get_terminal_size(sys.stdout.fileno()).lines - reserved_lines - 1
+    wrapped = [part for line in lines for part in wrap_line(sanitize(line), width())]
+    if len(wrapped) > max_lines:
+        wrapped[max_lines - 1 :] = [f"... and {len(wrapped) - max_lines + 1} more lines; see smartgw top"]
+    print("\x1b[2J\x1b[H" + "\n".join(wrapped))
 
 
 def print_result(
@@ -71,27 +71,27 @@ def print_result(
     elif isinstance(text, str):
         print(text)
     else:
-        show(text)
+        print_lines(text)
     return 1 if failed else 0
 
 
-def complain(program: str, text: str) -> None:
+def print_error(program: str, text: str) -> None:
     """Print an error message to stderr."""
     report(f"{program}: {text}".splitlines(), sys.stderr)
 
 
 def report(lines: Iterable[str], file: TextIO) -> None:
     """Print diagnostics. On a terminal, lines are wrapped, preferably between clauses."""
-    for line in map(clean, lines):
+    for line in map(sanitize, lines):
         if file.isatty():
             columns = min(WIDTH, width(file))
-            clauses = packed("", line.split("; "), "; ", columns)
-            print("\n".join(part for each in clauses for part in folded(each, columns)), file=file)
+            clauses = pack_lines("", line.split("; "), "; ", columns)
+            print("\n".join(part for clause in clauses for part in wrap_line(clause, columns)), file=file)
         else:
             print(line, file=file)
 
 
-def folded(line: str, columns: int) -> list[str]:
+def wrap_line(line: str, columns: int) -> list[str]:
     """Wrap a line to `columns`, indenting the continuation lines.
 
     Timestamps and long words are never split, so that they can be copied.
@@ -102,45 +102,45 @@ def folded(line: str, columns: int) -> list[str]:
     margin = len(line) - len(text)
     longest = _longest_word([text])
     # Reduce the indentation if a long word would otherwise overflow the line.
-    room = max(0, columns - longest) if longest <= columns else columns
+    available = max(0, columns - longest) if longest <= columns else columns
     lines = textwrap.wrap(
-        _glued(text),
+        _protect_timestamps(text),
         columns,
-        initial_indent=" " * min(margin, room),
-        subsequent_indent=" " * min(margin + 4, room),
+        initial_indent=" " * min(margin, available),
+        subsequent_indent=" " * min(margin + 4, available),
         break_on_hyphens=False,
         break_long_words=False,
     )
-    return [each.replace(_GLUE, " ") for each in lines]
+    return [part.replace(_NO_BREAK, " ") for part in lines]
 
 
-def beside(head: str, text: str, columns: int | None = None) -> list[str]:
+def with_label(label: str, text: str, columns: int | None = None) -> list[str]:
     """Return `text` wrapped and aligned to the right of a label."""
     columns = width() if columns is None else columns
-    first, *rest = _wrap(clean(text), max(1, columns - len(head)))
-    return [(head + first).rstrip(), *(" " * len(head) + line for line in rest)]
+    first, *rest = _wrap(sanitize(text), max(1, columns - len(label)))
+    return [(label + first).rstrip(), *(" " * len(label) + line for line in rest)]
 
 
 def _wrap(text: str, columns: int) -> list[str]:
     """Wrap text without splitting words or timestamps. Always returns at least one line."""
-    lines = textwrap.wrap(_glued(text), columns, break_on_hyphens=False, break_long_words=False)
-    return [line.replace(_GLUE, " ") for line in lines] or [""]
+    lines = textwrap.wrap(_protect_timestamps(text), columns, break_on_hyphens=False, break_long_words=False)
+    return [line.replace(_NO_BREAK, " ") for line in lines] or [""]
 
 
-def _glued(text: str) -> str:
-    return _TIMESTAMP.sub(lambda match: match[0].replace(" ", _GLUE), text)
+def _protect_timestamps(text: str) -> str:
+    return _TIMESTAMP.sub(lambda match: match[0].replace(" ", _NO_BREAK), text)
 
 
-def packed(head: str, parts: Iterable[str], between: str, columns: int) -> Iterator[str]:
+def pack_lines(label: str, parts: Iterable[str], separator: str, columns: int) -> Iterator[str]:
     """Join `parts` into lines without splitting any part. The first line starts with `label`."""
-    indent = " " * (len(head) or 2)
-    line = head
+    indent = " " * (len(label) or 2)
+    line = label
     for number, part in enumerate(parts):
-        if number and len(line) + len(between) + len(part) > columns:
-            yield line + between.rstrip()
+        if number and len(line) + len(separator) + len(part) > columns:
+            yield line + separator.rstrip()
             line = indent + part
         else:
-            line += between * (number > 0) + part
+            line += separator * (number > 0) + part
     yield line
 
 
@@ -152,24 +152,24 @@ def table(rows: Sequence[Sequence[str]], columns: int | None = None) -> Iterator
     `columns` (by default, the full width).
     """
     columns = width() if columns is None else columns
-    cells = [[clean(str(cell)) for cell in row] for row in rows]
-    kept = min(max(len(row[-1]) for row in cells), _KEPT)
+    cells = [[sanitize(str(cell)) for cell in row] for row in rows]
+    last_width = min(max(len(row[-1]) for row in cells), _LAST_COLUMN_WIDTH)
     leading = list(zip(*(row[:-1] for row in cells), strict=True))
     groups = _column_groups([_longest_word(column) for column in leading], columns)
     widths = []
     for number, group in enumerate(groups):
-        room = columns - (len(_INDENT) if number else 0)
+        available = columns - (len(_INDENT) if number else 0)
         if number == len(groups) - 1:
-            room -= len(_BETWEEN) + kept
-        widths.append(_widths(leading[group], room))
+            available -= len(_COLUMN_GAP) + last_width
+        widths.append(_column_widths(leading[group], available))
     for *others, last in cells:
         for number, group in enumerate(groups):
-            first, *more = _lines(others[group], widths[number], _INDENT if number else "")
+            first, *more = _row_lines(others[group], widths[number], _INDENT if number else "")
             if number == len(groups) - 1:
                 if len(first) + len(last) <= columns:
                     first += last
                 elif last:
-                    more += beside(_INDENT, last, columns)
+                    more += with_label(_INDENT, last, columns)
             yield from (line.rstrip() for line in (first, *more))
 
 
@@ -183,47 +183,47 @@ def _column_groups(minimums: Sequence[int], columns: int) -> list[slice]:
             groups.append(slice(start, index))
             start = index
             used = len(_INDENT)
-        used += minimum + len(_BETWEEN)
+        used += minimum + len(_COLUMN_GAP)
     return [*groups, slice(start, len(minimums))]
 
 
-def _lines(cells: Sequence[str], widths: Sequence[int], indent: str) -> list[str]:
+def _row_lines(cells: Sequence[str], widths: Sequence[int], indent: str) -> list[str]:
     """Return the padded lines of adjacent cells."""
-    parts = [_wrap(cell, each) for cell, each in zip(cells, widths, strict=True)]
+    parts = [_wrap(cell, cell_width) for cell, cell_width in zip(cells, widths, strict=True)]
     return [
         indent
-        + "".join(part.ljust(each) + _BETWEEN for part, each in zip(line, widths, strict=True))
+        + "".join(part.ljust(cell_width) + _COLUMN_GAP for part, cell_width in zip(line, widths, strict=True))
         for line in zip_longest(*parts, fillvalue="")
     ] or [indent]
 
 
 def listing(
-    heads: Sequence[str], rows: Sequence[Sequence[str]], nothing: str, most: int = MAX_ROWS
+    headings: Sequence[str], rows: Sequence[Sequence[str]], empty_message: str, max_rows: int = MAX_ROWS
 ) -> Iterator[str]:
     """Yield a table with up to `max_rows` rows, or `empty_message` if there are no rows."""
     if not rows:
-        yield nothing
+        yield empty_message
         return
-    yield from table([heads, *rows[:most]])
-    if len(rows) > most:
-        yield f"... and {len(rows) - most} more (--json shows all)"
+    yield from table([headings, *rows[:max_rows]])
+    if len(rows) > max_rows:
+        yield f"... and {len(rows) - max_rows} more (--json shows all)"
 
 
-def _widths(cells: Sequence[Sequence[str]], room: int) -> list[int]:
+def _column_widths(cells: Sequence[Sequence[str]], available: int) -> list[int]:
     """Return the width of each column in `cells`.
 
-    If the total exceeds `room`, the widest columns shrink, but not below their longest word.
+    If the total exceeds `available`, the widest columns shrink, but not below their longest word.
     """
     widths = [max(1, *map(len, column)) for column in cells]
     minimums = [_longest_word(column) for column in cells]
-    room -= len(_BETWEEN) * (len(widths) - 1)
-    while (over := sum(widths) - room) > 0:
-        able = [n for n in range(len(widths)) if widths[n] > minimums[n]]
-        if not able:
+    available -= len(_COLUMN_GAP) * (len(widths) - 1)
+    while (excess := sum(widths) - available) > 0:
+        shrinkable = [n for n in range(len(widths)) if widths[n] > minimums[n]]
+        if not shrinkable:
             break
-        widest = max(able, key=widths.__getitem__)
-        others = max((widths[n] for n in able if n != widest), default=1)
-        widths[widest] -= max(1, min(over, widths[widest] - max(minimums[widest], others)))
+        widest = max(shrinkable, key=widths.__getitem__)
+        others = max((widths[n] for n in shrinkable if n != widest), default=1)
+        widths[widest] -= max(1, min(excess, widths[widest] - max(minimums[widest], others)))
     return widths
 
 
@@ -233,21 +233,21 @@ def _longest_word(column: Sequence[str]) -> int:
 
 def _words(cell: str) -> list[str]:
     """Split a cell into unbreakable words. A short cell such as "13 m" stays in one piece."""
-    return _glued(cell).split() if len(cell) > _SHORT else [cell]
+    return _protect_timestamps(cell).split() if len(cell) > _SHORT_CELL_LENGTH else [cell]
 
 
-def plural(count: int, words: str) -> str:
+def plural(count: int, noun: str) -> str:
     """Format a count with a plural noun, dropping the final "s" if the count is 1."""
-    return f"{count} {words.removesuffix('s') if count == 1 else words}"
+    return f"{count} {noun.removesuffix('s') if count == 1 else noun}"
 
 
 def duration(seconds: float) -> str:
     """Return a duration with at most two units: "3 s", "2 m 5 s", "4 h 12 m", "3 d 1 h"."""
-    whole = int(seconds)
-    for size, unit, below, below_unit in ((86400, "d", 3600, "h"), (3600, "h", 60, "m")):
-        if whole >= size:
-            return f"{whole // size} {unit} {whole % size // below} {below_unit}"
-    return f"{whole // 60} m {whole % 60} s" if whole >= 60 else f"{whole} s"
+    total = int(seconds)
+    for size, unit, minor_size, minor_unit in ((86400, "d", 3600, "h"), (3600, "h", 60, "m")):
+        if total >= size:
+            return f"{total // size} {unit} {total % size // minor_size} {minor_unit}"
+    return f"{total // 60} m {total % 60} s" if total >= 60 else f"{total} s"
 
 
 def abbreviate(values: Sequence[str], limit: int) -> str:
@@ -264,4 +264,4 @@ def field_lines(record: Mapping[str, Any], name_width: int) -> Iterator[str]:
             value = ", ".join(value)
         elif isinstance(value, bool):
             value = "yes" if value else "no"
-        yield from beside(f"{name:<{name_width}} ", "-" if value in (None, "") else str(value))
+        yield from with_label(f"{name:<{name_width}} ", "-" if value in (None, "") else str(value))

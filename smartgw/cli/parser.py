@@ -16,17 +16,17 @@ from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from smartgw.cli.output import WIDTH, complain
+from smartgw.cli.output import WIDTH, print_error
 from smartgw.cli.suggest import did_you_mean
 from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_address
 from smartgw_hosts.protocol.ids import check_id
 
-COMMON = ("--endpoint", "--token-file", "--token", "--dir", "--json", "--version", "--help")
+COMMON_OPTIONS = ("--endpoint", "--token-file", "--token", "--dir", "--json", "--version", "--help")
 """Options shared by several commands. They are listed last in the help."""
 
 T = TypeVar("T")
 
-_START = re.compile(r" *(?:\d+\. )?")
+_LINE_PREFIX = re.compile(r" *(?:\d+\. )?")
 _SHORT_ADDRESS = re.compile(r"(?:(?P<host>[a-z0-9.-]{0,80}):)?(?P<port>[0-9]{2,5})")
 _COMMAND = re.compile(r"smartgw |[A-Z_]+=|--")
 
@@ -78,16 +78,16 @@ def inherited(*arguments: Argument) -> tuple[Argument, ...]:
     )
 
 
-def checked(check: Callable[[str], T]) -> Callable[[str], T]:
+def argument_type(check: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap a parsing function as an argparse type that preserves ValueError messages."""
 
-    def read(text: str) -> T:
+    def convert(text: str) -> T:
         try:
             return check(text)
         except ValueError as error:
             raise argparse.ArgumentTypeError(str(error)) from None
 
-    return read
+    return convert
 
 
 def address(text: str) -> Address:
@@ -95,21 +95,21 @@ def address(text: str) -> Address:
     try:
         return parse_address(text)
     except AddressRefused as error:
-        meant = ""
+        hint = ""
         if short := _SHORT_ADDRESS.fullmatch(text):
             scheme = "https" if short["port"].endswith("443") else "http"
             with suppress(AddressRefused):
-                whole = parse_address(f"{scheme}://{short['host'] or '127.0.0.1'}:{short['port']}")
-                meant = f"; did you mean {whole}?"
-        raise ValueError(f"{text[:80]!a} {error}{meant}") from None
+                full_address = parse_address(f"{scheme}://{short['host'] or '127.0.0.1'}:{short['port']}")
+                hint = f"; did you mean {full_address}?"
+        raise ValueError(f"{text[:80]!a} {error}{hint}") from None
 
 
 def app_address(text: str) -> Address:
     """Parse the address of a local app. Raises ValueError unless it is an http:// URL."""
-    found = address(text)
-    if found.scheme != "http":
+    parsed = address(text)
+    if parsed.scheme != "http":
         raise ValueError(f"{text[:80]!a}: the app address must be an http:// URL on this machine")
-    return found
+    return parsed
 
 
 def key_id(text: str) -> str:
@@ -120,7 +120,7 @@ def key_id(text: str) -> str:
     return text.split("_")[1] if text.startswith("sgw_") else text
 
 
-def between(low: int, high: int) -> Callable[[str], int]:
+def int_in_range(low: int, high: int) -> Callable[[str], int]:
     """Return an argparse type that accepts an integer from `low` to `high`, inclusive."""
 
     def number(text: str) -> int:
@@ -142,7 +142,7 @@ class Parser(argparse.ArgumentParser):
         self.add_argument("-h", "--help", action="help", help="show this help and exit")
 
     def add_argument(self, *flags: str, **settings: Any) -> argparse.Action:
-        if flags and flags[-1] in COMMON:
+        if flags and flags[-1] in COMMON_OPTIONS:
             return self._common.add_argument(*flags, **settings)
         if group := settings.pop("one_of", ""):
             added: argparse.Action = self._one_of[group].add_argument(*flags, **settings)
@@ -150,23 +150,23 @@ class Parser(argparse.ArgumentParser):
         return super().add_argument(*flags, **settings)
 
     def format_usage(self) -> str:
-        self._actions.sort(key=_place)
+        self._actions.sort(key=_option_sort_key)
         return super().format_usage()
 
     def format_help(self) -> str:
-        self._actions.sort(key=_place)
-        self._common._group_actions.sort(key=_place)
+        self._actions.sort(key=_option_sort_key)
+        self._common._group_actions.sort(key=_option_sort_key)
         return super().format_help()
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Reject unknown arguments in the subparser, which can suggest a similar option."""
-        found, unknown = super().parse_known_args(args, namespace)
+        parsed, unknown = super().parse_known_args(args, namespace)
         if unknown:
             options = [flag for action in self._actions for flag in action.option_strings]
             name = unknown[0].partition("=")[0]
-            nearest = did_you_mean(name, options) if name.startswith("-") else ""
-            self.error(f"unrecognized arguments: {' '.join(unknown)}{nearest}")
-        return found, unknown
+            suggestion = did_you_mean(name, options) if name.startswith("-") else ""
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{suggestion}")
+        return parsed, unknown
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is None or value in action.choices:
@@ -174,23 +174,23 @@ class Parser(argparse.ArgumentParser):
         choices = [str(choice) for choice in action.choices]
         if isinstance(action.metavar, str) and not action.option_strings:
             # The value is a command or subcommand name.
-            what = f"unknown {action.metavar.lower()} {value}"
+            message = f"unknown {action.metavar.lower()} {value}"
         else:
-            what = f"{value} is not one of {', '.join(choices)}"
+            message = f"{value} is not one of {', '.join(choices)}"
         raise argparse.ArgumentError(
-            action if action.option_strings else None, what + did_you_mean(str(value), choices)
+            action if action.option_strings else None, message + did_you_mean(str(value), choices)
         )
 
     def error(self, message: str) -> NoReturn:
         self.print_usage(sys.stderr)
-        complain(self.prog, f"error: {message}")
+        print_error(self.prog, f"error: {message}")
         raise SystemExit(2)
 
 
-def _place(action: argparse.Action) -> int:
+def _option_sort_key(action: argparse.Action) -> int:
     """Return a sort key that puts command-specific options before common options."""
     flag = action.option_strings[-1] if action.option_strings else ""
-    return COMMON.index(flag) + 1 if flag in COMMON else 0
+    return COMMON_OPTIONS.index(flag) + 1 if flag in COMMON_OPTIONS else 0
 
 
 class _Formatter(argparse.RawDescriptionHelpFormatter):
@@ -200,27 +200,27 @@ class _Formatter(argparse.RawDescriptionHelpFormatter):
         super().__init__(prog, width=min(WIDTH, shutil.get_terminal_size().columns))
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
-        return "\n".join(_filled(text.splitlines(), width))
+        return "\n".join(_fill_lines(text.splitlines(), width))
 
 
-def _filled(lines: Sequence[str], width: int) -> Iterator[str]:
+def _fill_lines(lines: Sequence[str], width: int) -> Iterator[str]:
     for is_prose, group in groupby(lines, lambda line: line[:1] not in ("", " ")):
         if is_prose:
             yield from textwrap.wrap(" ".join(group), width, break_on_hyphens=False)
             continue
         for line in group:
-            yield from [line] if len(line) <= width else _example(line, width)
+            yield from [line] if len(line) <= width else _wrap_example(line, width)
 
 
-def _example(line: str, width: int) -> Iterator[str]:
+def _wrap_example(line: str, width: int) -> Iterator[str]:
     """Wrap an indented help line, using backslashes so that commands can still be pasted."""
-    start = _START.match(line)
+    start = _LINE_PREFIX.match(line)
     assert start is not None
     indent = " " * start.end()
     if not _COMMAND.match(line, start.end()):
         yield from textwrap.wrap(line, width, subsequent_indent=indent, break_on_hyphens=False)
         return
-    command, *what = re.split(r"\s{3,}(?=\S)", line[start.end() :], maxsplit=1)
+    command, *descriptions = re.split(r"\s{3,}(?=\S)", line[start.end() :], maxsplit=1)
     # Keep each option on the same line as its value.
     joined = re.sub(r"(--[\w-]+) (?=[^-])", "\\1\xa0", command)
     *parts, last = textwrap.wrap(
@@ -228,7 +228,7 @@ def _example(line: str, width: int) -> Iterator[str]:
     )
     yield from (f"{part} \\".replace("\xa0", " ") for part in parts)
     yield last.replace("\xa0", " ")
-    yield from (f"{indent}    {text}" for text in what)
+    yield from (f"{indent}    {text}" for text in descriptions)
 
 
 check_host = partial(check_id, "host id")

@@ -24,11 +24,11 @@ def waiting(text: str) -> Iterator[None]:
     """Show `text` if the block runs for longer than DELAY seconds."""
     shown = threading.Event()
 
-    def tell() -> None:
+    def show_message() -> None:
         shown.set()
         show(text)
 
-    timer = threading.Timer(DELAY, tell)
+    timer = threading.Timer(DELAY, show_message)
     timer.start()
     try:
         yield

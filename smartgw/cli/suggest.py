@@ -10,16 +10,16 @@ _SYNONYMS = {"remove": "delete", "rm": "delete", "add": "create", "make": "creat
 def nearest(text: str, names: Iterable[str]) -> str | None:
     """Return the most similar name, ignoring case, or None if none is similar."""
     folded = {name.casefold(): name for name in names}
-    if (same := _SYNONYMS.get(text)) in folded:
-        return same
-    found = difflib.get_close_matches(text.casefold(), folded, cutoff=0.65)
+    if (synonym := _SYNONYMS.get(text)) in folded:
+        return synonym
+    matches = difflib.get_close_matches(text.casefold(), folded, cutoff=0.65)
     # Prefer transposed letters, the most likely typo. difflib rates `esat` as equally close to
     # `west` and `east`.
-    found.sort(key=lambda name: sorted(name) != sorted(text.casefold()))
-    return folded[found[0]] if found else None
+    matches.sort(key=lambda name: sorted(name) != sorted(text.casefold()))
+    return folded[matches[0]] if matches else None
 
 
 def did_you_mean(text: str, names: Iterable[str]) -> str:
     """Return an error suffix such as "; did you mean shop?", or "" if no name is similar."""
-    found = nearest(text, names)
-    return "" if found is None else f"; did you mean {found}?"
+    match = nearest(text, names)
+    return "" if match is None else f"; did you mean {match}?"

@@ -4,17 +4,17 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.base.telemetry.problem import Severity, same_problems, urgency
-from smartgw.cli.output import abbreviate, beside, clean, duration, table, width
+from smartgw.base.telemetry.problem import Severity, group_by_problem, urgency
+from smartgw.cli.output import abbreviate, with_label, sanitize, duration, table, width
 
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
 
 
-def present_problems(told: Iterable[Sequence[Mapping[str, Any]]]) -> list[Mapping[str, Any]]:
+def active_problems(reports: Iterable[Sequence[Mapping[str, Any]]]) -> list[Mapping[str, Any]]:
     """Merge several gateways' unresolved problems, without duplicates and most urgent first."""
-    present = (one for problems in told for one in problems if one["resolved_at"] is None)
-    return sorted((same[0] for same in same_problems(present, _identity)), key=_urgency)
+    unresolved = (problem for problems in reports for problem in problems if problem["resolved_at"] is None)
+    return sorted((duplicates[0] for duplicates in group_by_problem(unresolved, _identity)), key=_urgency)
 
 
 def _identity(problem: Mapping[str, Any]) -> tuple[str, str, str, str]:
@@ -27,9 +27,9 @@ def _urgency(problem: Mapping[str, Any]) -> tuple[tuple[int, int, bool], str]:
     return urgency(severity, problem.get("requests", 0), kind), problem["since"]
 
 
-def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
+def problem_lines(reports: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
     """Yield the output lines for the problems that the gateways report."""
-    ordered = present_problems(told)
+    ordered = active_problems(reports)
     if not ordered:
         yield "Nothing is wrong."
         return
@@ -40,26 +40,26 @@ def problems_list(told: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
         if counts[problem["id"]] > 1 and problem["subject"]["kind"] == "gateway":
             # Most messages do not name their gateway and would otherwise appear to be duplicates.
             message = f"{problem['subject']['name']}: {message}"
-        yield from beside(f"{problem['severity']:<9} ", clean(message), columns)
+        yield from with_label(f"{problem['severity']:<9} ", sanitize(message), columns)
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['duration_seconds'])}."
-        more = (
+        suffix = (
             f" It has occurred {problem['occurrences']} times."
             if problem["occurrences"] > 1
             else ""
         )
-        effect = f"{since}{more} {clean(problem['effect'])}"
+        effect = f"{since}{suffix} {sanitize(problem['effect'])}"
         lines = (
             effect,
-            *_next(clean(problem["next_step"]), columns),
+            *_next_step_lines(sanitize(problem["next_step"]), columns),
             f"More: {problem['runbook']}",
         )
         for text in lines:
-            yield from beside(" " * 10, text, columns)
+            yield from with_label(" " * 10, text, columns)
     if len(ordered) > MAX_PROBLEMS:
         yield f"... and {len(ordered) - MAX_PROBLEMS} more (--json shows all)"
 
 
-def _next(text: str, columns: int) -> Sequence[str]:
+def _next_step_lines(text: str, columns: int) -> Sequence[str]:
     """Format the next step, moving a long command to its own line so that it can be copied."""
     before, colon, command = text.rpartition(": ")
     if not colon or len(text) <= columns - 16:
@@ -101,9 +101,9 @@ def _reason(host: Mapping[str, Any]) -> str:
         for app in host.get("refused_apps", [])
         if app["reason"] != host["reason"]
     ]
-    more = f" (and {len(refused) - 2} more)" if len(refused) > 2 else ""
-    why, detail = host["reason"], host.get("detail")
-    if detail and detail not in why:
-        why += f" ({detail})"
-    moving = [f"new address: {host['pending_reason']}"] if host.get("pending_reason") else []
-    return "; ".join([why, *moving, *refused[:2]]) + more
+    suffix = f" (and {len(refused) - 2} more)" if len(refused) > 2 else ""
+    reason, detail = host["reason"], host.get("detail")
+    if detail and detail not in reason:
+        reason += f" ({detail})"
+    pending = [f"new address: {host['pending_reason']}"] if host.get("pending_reason") else []
+    return "; ".join([reason, *pending, *refused[:2]]) + suffix

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from smartgw.cli.client import TIMEOUT, ApiClient, connect
-from smartgw.cli.output import beside, plural, print_result
+from smartgw.cli.output import with_label, plural, print_result
 from smartgw.cli.parser import argument
 
-_USUAL: Final = 15
+_DEFAULT_WAIT_SECONDS: Final = 15
 """The default wait in seconds. Older gateways report only every 10 seconds."""
 
 
@@ -18,7 +18,7 @@ def _seconds(text: str) -> int:
     return int(text)
 
 
-WAIT = (
+WAIT_OPTIONS = (
     argument(
         "--wait",
         action="store_true",
@@ -28,36 +28,36 @@ WAIT = (
         "--wait-timeout",
         metavar="SECONDS",
         type=_seconds,
-        help=f"maximum time to wait for the gateways (default: {_USUAL})",
+        help=f"maximum time to wait for the gateways (default: {_DEFAULT_WAIT_SECONDS})",
     ),
 )
 
 
-def patient(args: argparse.Namespace) -> tuple[ApiClient, str]:
+def connect_for_write(args: argparse.Namespace) -> tuple[ApiClient, str]:
     """Return a client whose timeout covers the wait, and the query string for the write."""
-    seconds = args.wait_timeout or (_USUAL if args.wait else 0)
+    seconds = args.wait_timeout or (_DEFAULT_WAIT_SECONDS if args.wait else 0)
     return connect(args).with_timeout(TIMEOUT + seconds), f"?wait={seconds}" if seconds else ""
 
 
-def conclude(args: argparse.Namespace, written: Mapping[str, Any], lines: Iterable[str]) -> int:
+def print_write_result(args: argparse.Namespace, result: Mapping[str, Any], lines: Iterable[str]) -> int:
     """Print the result of a write and any acknowledgments, and return the exit code."""
     return print_result(
         args,
-        written,
-        (*lines, *_answers(written)),
-        failed=written.get("refused") or written.get("silent"),
+        result,
+        (*lines, *_ack_lines(result)),
+        failed=result.get("refused") or result.get("silent"),
     )
 
 
-def _answers(written: Mapping[str, Any]) -> Iterator[str]:
-    if "acked" not in written:
+def _ack_lines(result: Mapping[str, Any]) -> Iterator[str]:
+    if "acked" not in result:
         return
-    acked, refused, silent = written["acked"], written["refused"], written["silent"]
-    everyone = plural(len(acked) + len(refused) + len(silent), "gateways")
-    yield f"Applied on {len(acked)}/{everyone}."
-    for one in refused:
-        yield from beside("  refused  ", f"{one['gateway']}: {one['reason']}: {one['detail']}")
+    acked, refused, silent = result["acked"], result["refused"], result["silent"]
+    total = plural(len(acked) + len(refused) + len(silent), "gateways")
+    yield f"Applied on {len(acked)}/{total}."
+    for rejection in refused:
+        yield from with_label("  refused  ", f"{rejection['gateway']}: {rejection['reason']}: {rejection['detail']}")
     if silent:
-        yield from beside("  silent   ", ", ".join(silent))
+        yield from with_label("  silent   ", ", ".join(silent))
     if refused or silent:
         yield "The change is still stored. For details, run: smartgw gateways"

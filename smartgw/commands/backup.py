@@ -57,15 +57,15 @@ def run(args: argparse.Namespace) -> int:
     summary = {
         "file": str(args.file),
         "created": backup.created,
-        "records": {kind.label: len(one.records) for kind, one in backup.buckets.items()},
+        "records": {kind.label: len(bucket.records) for kind, bucket in backup.buckets.items()},
         "encryption_keys": sorted(backup.required_keys()),
     }
     created = f"{datetime.fromtimestamp(backup.created, UTC):%Y-%m-%d %H:%M:%S} UTC"
     lines = [
         f"{'Verified' if args.verify else 'Wrote and verified'} {args.file}, taken {created}.",
         *(
-            f"  {kind.label:<6} {len(one.records):,} records"
-            for kind, one in backup.buckets.items()
+            f"  {kind.label:<6} {len(bucket.records):,} records"
+            for kind, bucket in backup.buckets.items()
         ),
         *_key_lines(backup, keys),
     ]
@@ -79,8 +79,8 @@ def _key_lines(backup: "Backup", local: dict[str, Path] | None) -> Iterator[str]
         return
     yield "Restoring it requires these encryption keys, which are not in the backup:"
     for key_id, count in sorted(required.items()):
-        place = "" if local is None else f", {local.get(key_id, 'NOT on this gateway')}"
-        yield f"  {key_id} ({count:,} {'secret' if count == 1 else 'secrets'}{place})"
+        location = "" if local is None else f", {local.get(key_id, 'NOT on this gateway')}"
+        yield f"  {key_id} ({count:,} {'secret' if count == 1 else 'secrets'}{location})"
 
 
 def load_settings(args: argparse.Namespace) -> "Settings":
@@ -115,14 +115,14 @@ def with_nats(settings: "Settings", action: "Callable[[BucketClient], Awaitable[
     """Run an action with a connection to NATS. Raises CommandError."""
     from smartgw.features.backup.client import connect
 
-    async def connected() -> T:
+    async def connect_and_run() -> T:
         async with connect(settings) as client:
             return await action(client)
 
     # Connection attempts log their failures, which the command's own error already reports.
     logging.disable(logging.WARNING)
     try:
-        return asyncio.run(connected())
+        return asyncio.run(connect_and_run())
     finally:
         logging.disable(logging.NOTSET)
 

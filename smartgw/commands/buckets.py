@@ -40,9 +40,9 @@ def run(args: argparse.Namespace) -> int:
     buckets = with_nats(load_settings(args), describe)
     lines = (
         f"{name}: does not exist"
-        if facts is None
-        else f"{name}: revision {facts['revision']:,}, replicas: {facts['replicas']}"
-        for name, facts in buckets.items()
+        if info is None
+        else f"{name}: revision {info['revision']:,}, replicas: {info['replicas']}"
+        for name, info in buckets.items()
     )
     return print_result(args, {"buckets": buckets}, "\n".join(lines))
 

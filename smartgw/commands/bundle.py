@@ -8,20 +8,20 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, WHERE, action, connect
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, action, connect
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, plural, print_result
-from smartgw.cli.parser import Command, argument, between, checked
-from smartgw.features.changes.cli.files import differing
+from smartgw.cli.output import with_label, plural, print_result
+from smartgw.cli.parser import Command, argument, int_in_range, argument_type
+from smartgw.features.changes.cli.files import diff_lines
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     BUNDLE,
-    COUNTS,
+    SAFE_INTEGERS,
     MEDIA_TYPE,
     Bundle,
     BundleHead,
     Checksums,
-    FileFault,
+    FileRejectReason,
     HighestSeen,
     SnapshotRefused,
     read_bundle,
@@ -32,7 +32,7 @@ EXAMPLES = f"""\
 A bundle is a signed copy of the shared state. Bundles with the same records have the same version,
 regardless of which gateway created them. `check` works offline, and so does `diff` with two files.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw bundles create monday.bundle
   smartgw bundles create edge-1.bundle --gateway edge-1
@@ -42,50 +42,50 @@ examples:
 """
 
 
-def _make(args: argparse.Namespace) -> int:
+def _export(args: argparse.Namespace) -> int:
     data = _fetch(args, args.gateway)
-    head = _parsed(data, "the gateway's response").head
+    head = _parse_bundle(data, "the gateway's response").head
     if args.file.exists() and not args.file.is_file():
         raise CommandError(f"{args.file}: not a regular file; choose a different path")
     try:
         # Write to a temporary file first, so that a full disk cannot destroy the previous export.
         with tempfile.TemporaryDirectory(dir=args.file.parent) as folder:
-            fresh = Path(folder, "bundle")
-            fresh.touch(0o600)
-            fresh.write_bytes(data)
-            fresh.replace(args.file)
+            temp_file = Path(folder, "bundle")
+            temp_file.touch(0o600)
+            temp_file.write_bytes(data)
+            temp_file.replace(args.file)
     except OSError as error:
         raise CommandError(f"{args.file}: cannot write the file ({error.strerror})") from None
-    return print_result(args, head.members(), [f"{args.file}: {len(data):,} bytes", *_facts(head)])
+    return print_result(args, head.to_json(), [f"{args.file}: {len(data):,} bytes", *_summary_lines(head)])
 
 
 def _check(args: argparse.Namespace) -> int:
     from smartgw.app import load_kinds
     from smartgw.features.apps.queries import changed_apps, missing_plugin
-    from smartgw.features.remote.verify import Addressee, TakenBundle
+    from smartgw.features.remote.verify import BundleRecipient, VerifiedBundle
 
     load_kinds()
-    addressee = Addressee(args.cluster, args.gateway, args.key)
+    addressee = BundleRecipient(args.cluster, args.gateway, args.key)
     try:
         seen = HighestSeen(args.last_generation, args.last_version)
-        taken = TakenBundle().then(_read(args.file), addressee, seen)
-        for app_id in sorted(changed_apps(taken.difference)) if args.plugins else ():
+        loaded = VerifiedBundle().apply(_read(args.file), addressee, seen)
+        for app_id in sorted(changed_apps(loaded.difference)) if args.plugins else ():
             file = missing_plugin(
-                taken.desired, app_id, lambda name: (args.plugins / name).is_file()
+                loaded.desired, app_id, lambda name: (args.plugins / name).is_file()
             )
             if file is not None:
                 raise SnapshotRefused(
-                    FileFault.MISSING_PLUGIN, f"plugin {file} not found in {args.plugins}"
+                    FileRejectReason.MISSING_PLUGIN, f"plugin {file} not found in {args.plugins}"
                 )
-    except SnapshotRefused as refused:
-        found = {"verdict": "nack", "reason": refused.fault, "detail": refused.detail}
-        return print_result(args, found, [f"{args.file}: refused, {refused}"], failed=True)
-    assert taken.head is not None
-    signed = "signed by this key" if args.key else "but its signature is NOT checked without --key"
+    except SnapshotRefused as error:
+        result = {"verdict": "nack", "reason": error.fault, "detail": error.detail}
+        return print_result(args, result, [f"{args.file}: refused, {error}"], failed=True)
+    assert loaded.head is not None
+    signature_note = "signed by this key" if args.key else "but its signature is NOT checked without --key"
     return print_result(
         args,
-        {"verdict": "ack" if args.key else "unverified", "reason": None, **taken.head.members()},
-        [f"{args.file}: valid, {signed}", *_facts(taken.head)],
+        {"verdict": "ack" if args.key else "unverified", "reason": None, **loaded.head.to_json()},
+        [f"{args.file}: valid, {signature_note}", *_summary_lines(loaded.head)],
     )
 
 
@@ -93,31 +93,31 @@ def _diff(args: argparse.Namespace) -> int:
     from smartgw.app import load_kinds
 
     load_kinds()
-    old = _parsed(_read(args.file), args.file)
+    old = _parse_bundle(_read(args.file), args.file)
     if args.other is not None:
-        new = _parsed(_read(args.other), args.other)
+        new = _parse_bundle(_read(args.other), args.other)
     else:
         scope = old.head.scope
         data = _fetch(args, None if scope.tenants == ALL_TENANTS else scope.gateway)
-        new = _parsed(data, "the gateway's response")
+        new = _parse_bundle(data, "the gateway's response")
     keys = sorted({key for key, _ in old.values.items() ^ new.values.items()})
-    changed = [*_changed(keys, old, new)]
-    lines = [line for one in changed for line in _lines(one)]
+    changed = [*_changed_records(keys, old, new)]
+    lines = [line for item in changed for line in _diff_lines(item)]
     versions = " to ".join(dict.fromkeys((old.head.version, new.head.version)))
     lines.append(f"{plural(len(changed), 'differences')}, version {versions}")
-    found = {"before": old.head.members(), "after": new.head.members(), "changed": changed}
-    return print_result(args, found, lines, failed=args.exit_code and changed)
+    result = {"before": old.head.to_json(), "after": new.head.to_json(), "changed": changed}
+    return print_result(args, result, lines, failed=args.exit_code and changed)
 
 
-def _changed(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, Any]]:
+def _changed_records(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, Any]]:
     from smartgw.features.apps.records import RULE_PARTS
-    from smartgw.state.kinds import kind_of, subject_of
+    from smartgw.state.kinds import kind_of, describe_key
 
     for key in keys:
         # Skip rule parts, because their head record changes too and shows the full document.
         if kind_of(key) != RULE_PARTS:
             before, after = _content(old, key), _content(new, key)
-            yield {"key": key, "record": subject_of(key), "before": before, "after": after}
+            yield {"key": key, "record": describe_key(key), "before": before, "after": after}
 
 
 def _content(bundle: Bundle, key: str) -> object:
@@ -130,20 +130,20 @@ def _content(bundle: Bundle, key: str) -> object:
     try:
         if isinstance(head := decode(key, value), RulesHead):
             keys = (rules_part_key(head.app_id, name) for name in head.parts)
-            parts = (decode(one, bundle.values.get(one) or b"") for one in keys)
+            parts = (decode(item, bundle.values.get(item) or b"") for item in keys)
             value = head.content + b"".join(p.content for p in parts if isinstance(p, RulesPart))
         return json.loads(value)
     except ValueError:
         return value.decode(errors="replace")
 
 
-def _lines(changed: Mapping[str, Any]) -> Iterator[str]:
+def _diff_lines(changed: Mapping[str, Any]) -> Iterator[str]:
     before, after = changed["before"], changed["after"]
     if before is None or after is None:
         yield f"{'+' if before is None else '-'} {changed['record']}"
         return
     yield f"~ {changed['record']}"
-    yield from (f"    {line}" for line in differing("", before, after))
+    yield from (f"    {line}" for line in diff_lines("", before, after))
 
 
 def _fetch(args: argparse.Namespace, gateway: str | None) -> bytes:
@@ -154,29 +154,29 @@ def _fetch(args: argparse.Namespace, gateway: str | None) -> bytes:
 def _read(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
-            return file.read(BUNDLE.most + 1)
+            return file.read(BUNDLE.max_bytes + 1)
     except OSError as error:
         raise CommandError(f"{path}: cannot read the file ({error.strerror})") from None
 
 
-def _parsed(data: bytes, origin: object) -> Bundle:
+def _parse_bundle(data: bytes, origin: object) -> Bundle:
     try:
         bundle = read_bundle(data, None)
-        bundle.head.check_sums(Checksums().changed(bundle.values))
-    except SnapshotRefused as refused:
-        raise CommandError(f"{origin}: {refused}") from None
+        bundle.head.check_sums(Checksums().with_changes(bundle.values))
+    except SnapshotRefused as error:
+        raise CommandError(f"{origin}: {error}") from None
     return bundle
 
 
-def _facts(head: BundleHead) -> Iterator[str]:
+def _summary_lines(head: BundleHead) -> Iterator[str]:
     scope, collections = head.scope, head.sums["collections"].items()
     tenants = "all" if scope.tenants == ALL_TENANTS else ", ".join(scope.tenants)
-    records = ", ".join(f"{name} {one['records']:,}" for name, one in collections)
+    records = ", ".join(f"{name} {item['records']:,}" for name, item in collections)
     yield f"  gateway     {scope.cluster}/{scope.gateway}"
-    yield from beside("  tenants     ", tenants)
+    yield from with_label("  tenants     ", tenants)
     yield f"  generation  {head.generation}"
     yield f"  version     {head.version}"
-    yield from beside("  records     ", records or "none")
+    yield from with_label("  records     ", records or "none")
 
 
 _FILE = argument("file", metavar="FILE", type=Path, help="bundle file")
@@ -184,7 +184,7 @@ _FILE = argument("file", metavar="FILE", type=Path, help="bundle file")
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     actions={
         "create": action(
             "export the current state to a file",
@@ -192,7 +192,7 @@ COMMAND = Command(
             argument(
                 "--gateway", metavar="ID", help="export only the records for this remote gateway"
             ),
-            run=_make,
+            run=_export,
         ),
         "check": action(
             "validate a bundle; exit with 1 if a gateway would reject it",
@@ -201,7 +201,7 @@ COMMAND = Command(
                 "--key",
                 metavar="KEY",
                 action="append",
-                type=checked(PublicKey.parse),
+                type=argument_type(PublicKey.parse),
                 help="the cluster's public key, ed25519:... (repeatable)",
             ),
             argument("--cluster", metavar="ID", help="require the bundle to be for this cluster"),
@@ -209,7 +209,7 @@ COMMAND = Command(
             argument(
                 "--last-generation",
                 metavar="N",
-                type=between(0, COUNTS[-1]),
+                type=int_in_range(0, SAFE_INTEGERS[-1]),
                 default=0,
                 help="highest generation that the gateway has already seen",
             ),

@@ -15,7 +15,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from smartgw.cli.output import WIDTH, packed, report
+from smartgw.cli.output import WIDTH, pack_lines, report
 from smartgw.cli.parser import JSON, Command, argument
 
 if TYPE_CHECKING:
@@ -47,15 +47,15 @@ def run(args: argparse.Namespace) -> int:
     except ConfigError as error:
         problems = error.problems
     else:
-        hosts, problems = _enrolled(settings)
-        clusters, more = _listed(settings)
-        plugins, faults = _tried(settings)
-        problems += more + faults
+        hosts, problems = _check_enrollments(settings)
+        clusters, cluster_problems = _check_clusters(settings)
+        plugins, findings = _check_plugins(settings)
+        problems += cluster_problems + findings
         summary = [*_summary(settings, hosts), *clusters, *plugins]
     if args.json:
-        shown = settings.model_dump(mode="json") if settings and not problems else None
-        found = [asdict(problem) for problem in problems]
-        print(json.dumps({"ok": not problems, "problems": found, "settings": shown}))
+        settings_json = settings.model_dump(mode="json") if settings and not problems else None
+        problems_json = [asdict(problem) for problem in problems]
+        print(json.dumps({"ok": not problems, "problems": problems_json, "settings": settings_json}))
     elif problems:
         report(map(str, problems), sys.stdout)
         print(f"{len(problems)} problem{'s' * (len(problems) != 1)}", file=sys.stderr)
@@ -64,7 +64,7 @@ def run(args: argparse.Namespace) -> int:
     return 1 if problems else 0
 
 
-def _enrolled(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
+def _check_enrollments(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
     """Return the number of hosts enrolled in this cluster, and any enrollment file errors."""
     from smartgw.base.settings.load import ConfigProblem
     from smartgw_hosts.protocol.enrollment import EnrollmentError
@@ -76,20 +76,20 @@ def _enrolled(settings: "Settings") -> "tuple[int, tuple[ConfigProblem, ...]]":
     try:
         enrollments = EnrollmentFile(file).current
     except EnrollmentError as error:
-        remedy = "fix the file; `smartgw keypairs create` prints valid entries"
-        faults = [fault.removeprefix(f"{file}: ") for fault in error.problems]
-        return 0, tuple(ConfigProblem(str(file), "", None, fault, remedy) for fault in faults)
+        fix = "fix the file; `smartgw keypairs create` prints valid entries"
+        findings = [finding.removeprefix(f"{file}: ") for finding in error.problems]
+        return 0, tuple(ConfigProblem(str(file), "", None, finding, fix) for finding in findings)
     return sum(enrollment.cluster == settings.cluster for enrollment in enrollments), ()
 
 
-def _listed(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
+def _check_clusters(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
     """Return summary lines for the cluster list, and any errors in its file.
 
     A missing file is not an error, because a gateway can start without it (11.2).
     """
     from smartgw.base.settings.load import ConfigProblem
-    from smartgw.base.telemetry.problem import Subject, SubjectKind, described
-    from smartgw.features.clusters.problems import directory_faults
+    from smartgw.base.telemetry.problem import Subject, SubjectKind, render_finding
+    from smartgw.features.clusters.problems import directory_findings
     from smartgw.routing.clusters.view import ClusterView, Mode
     from smartgw_hosts import keyfile
     from smartgw_hosts.ownership.clusters import MAX_BYTES, ListRefused, parse
@@ -101,23 +101,23 @@ def _listed(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]
         return [], ()
     try:
         with peers.file.open("rb") as file:
-            found = parse(file.read(MAX_BYTES + 1), by_hand=True)
+            cluster_list = parse(file.read(MAX_BYTES + 1), strict=True)
     except OSError as error:
         return [
             f"  clusters   {peers.file}: {error.strerror}; running standalone until the file exists"
         ], ()
     except ListRefused as error:
         return [], (ConfigProblem(str(peers.file), "", None, str(error), "see docs/clusters.md"),)
-    view = ClusterView(Mode.FRESH if found.voters else Mode.UNKNOWN, settings.cluster, found)
-    lines = [f"  clusters   {peers.file}: {', '.join(found.voters) or 'none'}; epoch {found.epoch}"]
+    view = ClusterView(Mode.FRESH if cluster_list.voters else Mode.UNKNOWN, settings.cluster, cluster_list)
+    lines = [f"  clusters   {peers.file}: {', '.join(cluster_list.voters) or 'none'}; epoch {cluster_list.epoch}"]
     key = keyfile.load(seed).public_key
-    own = Subject(SubjectKind.CLUSTER, settings.cluster)
-    faults = directory_faults(view, key, str(peers.file), "")
-    lines += [f"  WARNING    {described(fault, own).message}" for fault in faults]
+    subject = Subject(SubjectKind.CLUSTER, settings.cluster)
+    findings = directory_findings(view, key, str(peers.file), "")
+    lines += [f"  WARNING    {render_finding(finding, subject).message}" for finding in findings]
     return lines, ()
 
 
-def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
+def _check_plugins(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]":
     """Run each Python plugin on a sample request, and return summary lines and errors.
 
     The plugin runs without its settings, so failing the sample request is not an error.
@@ -142,24 +142,24 @@ def _tried(settings: "Settings") -> "tuple[list[str], tuple[ConfigProblem, ...]]
         "settings": {},
     }
     call = json.dumps(sample).encode() + b"\n"
-    lines, faults = [], []
+    lines, findings = [], []
     for file in sorted(folder.glob("*.py")):
-        ran = subprocess.run(
+        process = subprocess.run(
             command(file, settings.plugins), input=call, capture_output=True, timeout=60
         )
-        *_, last = ("no output", *ran.stderr.decode(errors="replace").split("\n")[:-1])
-        hooks, *results = [json.loads(line) for line in ran.stdout.splitlines()] or [[]]
+        *_, last = ("no output", *process.stderr.decode(errors="replace").split("\n")[:-1])
+        hooks, *results = [json.loads(line) for line in process.stdout.splitlines()] or [[]]
         if not hooks:
-            remedy = "define before_request, response or error"
-            faults.append(ConfigProblem(str(file), "", None, last, remedy))
+            fix = "define before_request, response or error"
+            findings.append(ConfigProblem(str(file), "", None, last, fix))
         else:
-            told = (
+            note = (
                 f"; test run without settings: {last}"
                 if not results or "failed" in results[0]
                 else ""
             )
-            lines.append(f"  plugin     {file.name}: {', '.join(hooks)}{told}")
-    return lines, tuple(faults)
+            lines.append(f"  plugin     {file.name}: {', '.join(hooks)}{note}")
+    return lines, tuple(findings)
 
 
 def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
@@ -169,9 +169,9 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
     from smartgw.features.dns.settings import DnsConfig
 
     yield f"ok: gateway {settings.gateway} of cluster {settings.cluster}"
-    yield from _beside("apps", [f"<label>.{domain}" for domain in settings.base_domains])
+    yield from _labeled_lines("apps", [f"<label>.{domain}" for domain in settings.base_domains])
     if settings.hostnames:
-        yield from _beside("api", settings.hostnames)
+        yield from _labeled_lines("api", settings.hostnames)
     listen = settings.listen
     listeners = [
         *listen.http,
@@ -182,21 +182,21 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
         *(f"dns {address}" for address in settings.section(DnsConfig).listen),
         f"internal {listen.internal}",
     ]
-    yield from _beside("listens", listeners)
+    yield from _labeled_lines("listens", listeners)
     for address in settings.listen.private:
         if split_host_port(address)[0] in ANY_ADDRESS:
             text = f"listen.private is on every address: any client of {address} is trusted"
-            yield from _beside("WARNING", [text])
-    yield from _beside("bus", settings.nats.servers)
+            yield from _labeled_lines("WARNING", [text])
+    yield from _labeled_lines("bus", settings.nats.servers)
     if settings.redis.servers:
-        yield from _beside("store", map(_without_credentials, settings.redis.servers))
+        yield from _labeled_lines("store", map(_without_credentials, settings.redis.servers))
     if settings.section(AcmeConfig).directories:
-        yield from _beside("acme", settings.section(AcmeConfig).directories)
+        yield from _labeled_lines("acme", settings.section(AcmeConfig).directories)
     if settings.section(CertsConfig).files:
-        yield from _beside(
+        yield from _labeled_lines(
             "certs", [files.certificate for files in settings.section(CertsConfig).files]
         )
-    yield from _beside("hosts in", settings.host_networks)
+    yield from _labeled_lines("hosts in", settings.host_networks)
     if settings.enrollment.mode == "first-use":
         yield "  trust      FIRST USE: any NATS client can take over an app's traffic"
     elif settings.enrollment.file is None:
@@ -210,8 +210,8 @@ def _without_credentials(url: str) -> str:
     return re.sub(r"(?<=://).*@", "", url)
 
 
-def _beside(name: str, values: Iterable[object]) -> Iterator[str]:
-    return packed(f"  {name:<10} ", map(str, values), ", ", WIDTH)
+def _labeled_lines(name: str, values: Iterable[object]) -> Iterator[str]:
+    return pack_lines(f"  {name:<10} ", map(str, values), ", ", WIDTH)
 
 
 COMMAND = Command(

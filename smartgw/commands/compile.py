@@ -28,40 +28,40 @@ examples:
 
 
 def run(args: argparse.Namespace) -> int:
-    folder = native.place()
-    made = False
+    folder = native.build_dir()
+    built = False
     if not args.check and not folder.is_dir():
         if not args.json:
             print("compiling the data path ...", file=sys.stderr, flush=True)
-        _make(folder)
-        made = True
-    there = folder.is_dir()
-    missing = "not compiled, or the build is out of date; run: smartgw compile"
-    text = f"the data path is {f'compiled: {folder}' if there else missing}"
-    facts = {"compiled": there, "folder": str(folder), "made": made}
-    return print_result(args, facts, text, failed=not there)
+        _build(folder)
+        built = True
+    is_compiled = folder.is_dir()
+    not_compiled_text = "not compiled, or the build is out of date; run: smartgw compile"
+    text = f"the data path is {f'compiled: {folder}' if is_compiled else not_compiled_text}"
+    result = {"compiled": is_compiled, "folder": str(folder), "made": built}
+    return print_result(args, result, text, failed=not is_compiled)
 
 
-def _make(folder: Path) -> None:
+def _build(folder: Path) -> None:
     """Compile into a temporary directory and move it into place on success."""
     with ScratchFolder() as work:
-        made = work.path / "out"
+        build_dir = work.path / "out"
         try:
-            compiler.build(made, progress.show)
+            compiler.build(build_dir, progress.show)
         except compiler.CompileError as error:
             raise CommandError(str(error)) from None
         finally:
             progress.clear()
         try:
             folder.parent.mkdir(parents=True, exist_ok=True)
-            with ScratchFolder(folder.parent) as beside:
-                whole = shutil.copytree(made, beside.path / folder.name)
+            with ScratchFolder(folder.parent) as staging:
+                staged_build = shutil.copytree(build_dir, staging.path / folder.name)
                 # Remove builds of other source versions. New processes cannot use them, and running
                 # processes already have the files open.
                 for old in folder.parent.iterdir():
                     if not old.name.startswith(PREFIX):
                         shutil.rmtree(old, ignore_errors=True)
-                whole.rename(folder)
+                staged_build.rename(folder)
         except OSError as error:
             if folder.is_dir():
                 return  # a concurrent run finished first

@@ -8,12 +8,12 @@ from itertools import islice
 from typing import Any, Final
 
 from smartgw.cli.client import (
-    GATEWAY,
+    GATEWAY_OPTIONS,
     MAX_NAMES,
-    WHERE,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
-    ask_each,
+    query_gateways,
     endpoints,
 )
 from smartgw.cli.output import print_result
@@ -29,11 +29,11 @@ examples:
   smartgw completion zsh > "${{fpath[1]}}/_smartgw"
   smartgw completion fish > ~/.config/fish/completions/smartgw.fish
 
-{WHERE}"""
+{GATEWAY_SELECTION_HELP}"""
 SHELLS = ("bash", "zsh", "fish")
-SECONDS = 2.0
+QUERY_TIMEOUT = 2.0
 """The query timeout in seconds, kept short because the user is waiting after pressing Tab."""
-_PLAIN: Final = re.compile(r"\w[\w.-]*")
+_SHELL_SAFE_ID: Final = re.compile(r"\w[\w.-]*")
 """Matches shell-safe IDs. Hosts choose app IDs, and a shell could execute a malicious one."""
 _KINDS: Final = {"APP": "apps", "HOST": "hosts", "URL|ID": "ids"}
 
@@ -51,11 +51,11 @@ def script(shell: str) -> str:
     import shtab
 
     parser = make_parser([name for name in COMMANDS if is_installed(name)])
-    ways = {metavar: _asking(kind) for metavar, kind in _KINDS.items()}
-    ways |= {"FILE": shtab.FILE, "PATH": shtab.FILE, "DIR": shtab.DIRECTORY}
+    completers = {metavar: _id_completer(kind) for metavar, kind in _KINDS.items()}
+    completers |= {"FILE": shtab.FILE, "PATH": shtab.FILE, "DIR": shtab.DIRECTORY}
     for action in _arguments(parser):
-        if action.metavar in ways:
-            vars(action)["complete"] = ways[action.metavar]
+        if action.metavar in completers:
+            vars(action)["complete"] = completers[action.metavar]
     return shtab.complete(parser, shell)
 
 
@@ -63,13 +63,13 @@ def _arguments(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
     """Yield all arguments of a parser and, recursively, of its subcommands."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            for each in action.choices.values():
-                yield from _arguments(each)
+            for subparser in action.choices.values():
+                yield from _arguments(subparser)
         else:
             yield action
 
 
-def _asking(kind: str) -> dict[Any, Any]:
+def _id_completer(kind: str) -> dict[Any, Any]:
     """Return the shtab completer that fetches IDs of this kind in each shell."""
     ids, name = f"smartgw completion {kind} 2>/dev/null", f"_smartgw_{kind}"
     return {
@@ -86,15 +86,15 @@ def _asking(kind: str) -> dict[Any, Any]:
 def _ids(gateways: list[ApiEndpoint], kind: str) -> list[str]:
     """Return the shell-safe IDs of this kind, skipping gateways that do not respond."""
 
-    def asked(gateway: ApiEndpoint) -> dict[str, Any]:
+    def fetch_ids(gateway: ApiEndpoint) -> dict[str, Any]:
         apps = (app_id for app_id, _ in ApiClient(gateway).app_hostnames())
         hosts = ApiClient(gateway).names("unknown_host")
-        wanted = {"apps": (apps,), "hosts": (hosts,), "ids": (apps, hosts)}[kind]
-        return {"ids": [one for names in wanted for one in islice(names, MAX_NAMES)]}
+        sources = {"apps": (apps,), "hosts": (hosts,), "ids": (apps, hosts)}[kind]
+        return {"ids": [identifier for names in sources for identifier in islice(names, MAX_NAMES)]}
 
-    found = ask_each([replace(gateway, timeout=SECONDS) for gateway in gateways], asked)
-    ids = {one for gateway in found for one in gateway.get("ids", ())}
-    return sorted(filter(_PLAIN.fullmatch, ids))
+    results = query_gateways([replace(gateway, timeout=QUERY_TIMEOUT) for gateway in gateways], fetch_ids)
+    ids = {identifier for gateway in results for identifier in gateway.get("ids", ())}
+    return sorted(filter(_SHELL_SAFE_ID.fullmatch, ids))
 
 
 COMMAND = Command(
@@ -106,7 +106,7 @@ COMMAND = Command(
             choices=(*SHELLS, *_KINDS.values()),
             help="bash, zsh or fish; or apps, hosts or ids to print the IDs for completion",
         ),
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=run,
 )

@@ -8,55 +8,55 @@ from collections.abc import Sequence
 from typing import Any
 
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
-    ask_each,
+    query_gateways,
     endpoints,
-    name_silent,
+    report_failed_gateways,
 )
-from smartgw.cli.output import beside, clean, width
+from smartgw.cli.output import with_label, sanitize, width
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
 Each gateway keeps its last 1,000 events, such as host state changes, problems, reloads and
 configuration changes. If there are several gateways, all of them are queried.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw events
   smartgw events --follow
 """
-FOLLOW_SECONDS = 1.0
+POLL_INTERVAL = 1.0
 
 
 def run(args: argparse.Namespace) -> int:
     gateways = endpoints(args)
-    last: dict[str, int] = {}
-    code = _show(gateways, last, as_json=args.json)
+    last_seen: dict[str, int] = {}
+    code = _show(gateways, last_seen, as_json=args.json)
     try:
         while args.follow:
-            time.sleep(FOLLOW_SECONDS)
-            _show(gateways, last, as_json=args.json, again=True)
+            time.sleep(POLL_INTERVAL)
+            _show(gateways, last_seen, as_json=args.json, following=True)
     except KeyboardInterrupt:
         return 0
     return code
 
 
 def _show(
-    gateways: Sequence[ApiEndpoint], last: dict[str, int], *, as_json: bool, again: bool = False
+    gateways: Sequence[ApiEndpoint], last_seen: dict[str, int], *, as_json: bool, following: bool = False
 ) -> int:
     """Print the events after the numbers in `last_seen`, and update `last_seen`."""
 
-    def asked(gateway: ApiEndpoint) -> dict[str, Any]:
-        return dict(ApiClient(gateway).get(f"/api/v3/events?after={last.get(gateway.address, 0)}"))
+    def fetch_events(gateway: ApiEndpoint) -> dict[str, Any]:
+        return dict(ApiClient(gateway).get(f"/api/v3/events?after={last_seen.get(gateway.address, 0)}"))
 
-    found = ask_each(gateways, asked)
+    results = query_gateways(gateways, fetch_events)
     events = []
-    for gateway in found:
+    for gateway in results:
         for event in gateway.get("events", ()):
-            last[gateway["endpoint"]] = event["number"]
+            last_seen[gateway["endpoint"]] = event["number"]
             # Each gateway also reports changes made through other gateways, so skip duplicates.
             if len(gateways) == 1 or event["kind"] != "replicated_change":
                 events.append({**event, "gateway": gateway["endpoint"]})
@@ -64,19 +64,19 @@ def _show(
         if as_json:
             print(json.dumps(event))
             continue
-        head = f"{event['time'][:19].replace('T', ' ')}  "
-        where = f"{event['gateway']}  " if len(gateways) > 1 else ""
-        for line in beside(head, clean(f"{where}{event['text']}"), width()):
+        timestamp = f"{event['time'][:19].replace('T', ' ')}  "
+        source = f"{event['gateway']}  " if len(gateways) > 1 else ""
+        for line in with_label(timestamp, sanitize(f"{source}{event['text']}"), width()):
             print(line)
     sys.stdout.flush()
-    return 0 if again else name_silent("events", found)
+    return 0 if following else report_failed_gateways("events", results)
 
 
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
         argument("--follow", action="store_true", help="keep printing new events until Ctrl-C"),
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=run,
 )

@@ -17,7 +17,7 @@ from smartgw.cli.parser import (
     argument,
     check_cluster,
     check_host,
-    checked,
+    argument_type,
     inherited,
 )
 from smartgw_hosts import keyfile
@@ -52,7 +52,7 @@ def run(args: argparse.Namespace) -> int:
     entry = None
     if args.host and args.apps and args.cluster:
         entry = enrollment_entry(args.host, key, args.cluster, args.apps)
-    facts = {
+    result = {
         "file": str(args.path),
         "public_key": key.text,
         "key_id": key.key_id,
@@ -64,12 +64,12 @@ def run(args: argparse.Namespace) -> int:
         else _hint(args, key)
     )
     text = f"file        {args.path}\npublic key  {key.text}\nkey id      {key.key_id}\n\n{hint}"
-    return print_result(args, facts, text.removesuffix("\n"))
+    return print_result(args, result, text.removesuffix("\n"))
 
 
 def _hint(args: argparse.Namespace, key: PublicKey) -> str:
     """Return instructions for using the key, depending on what it is for."""
-    words = (("--host ID", args.host), ("--app APP", args.apps), ("--cluster ID", args.cluster))
+    options = (("--host ID", args.host), ("--app APP", args.apps), ("--cluster ID", args.cluster))
     if args.encryption:
         name = json.dumps(str(args.path.absolute()), ensure_ascii=False)
         return (
@@ -77,7 +77,7 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
             f"there:\n\n[encryption]\nkey_file = {name}\n"
         )
     if args.host or args.apps:
-        missing = " and ".join(option for option, given in words if not given)
+        missing = " and ".join(option for option, value in options if not value)
         return (
             "To print the host's enrollment entry, run `smartgw keypairs show` and add "
             f"{missing}.\n"
@@ -98,16 +98,16 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
 
 _ARGUMENTS = (
     argument("path", metavar="FILE", type=Path, help="private key file"),
-    argument("--host", metavar="ID", type=checked(check_host), help="host ID"),
+    argument("--host", metavar="ID", type=argument_type(check_host), help="host ID"),
     argument(
         "--app",
         metavar="APP",
         action="append",
         dest="apps",
-        type=checked(check_app_id),
+        type=argument_type(check_app_id),
         help="ID or pattern of an app that the host may serve (repeatable)",
     ),
-    argument("--cluster", metavar="ID", type=checked(check_cluster), help="cluster ID"),
+    argument("--cluster", metavar="ID", type=argument_type(check_cluster), help="cluster ID"),
     argument(
         "--encryption",
         action="store_true",

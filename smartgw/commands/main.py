@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import WIDTH, complain
+from smartgw.cli.output import WIDTH, print_error
 from smartgw.cli.parser import Command, Handler, Parser
 
 if TYPE_CHECKING:
@@ -286,22 +286,22 @@ def main(argv: Sequence[str]) -> int:
         raise SystemExit(2)
     if argv[0] == "--version":
         argv = ["version", *argv[1:]]
-    wanted = next((argument for argument in argv if not argument.startswith("-")), None)
+    selected = next((argument for argument in argv if not argument.startswith("-")), None)
     try:
-        args = _parser(wanted).parse_args(argv)
+        args = _parser(selected).parse_args(argv)
         return int(args.run(args))
     except ModuleNotFoundError as error:
-        if not _foreign(error):
+        if not _is_third_party(error):
             raise
-        remedy = install_command(_extras(wanted or ""))
-        complain(f"smartgw {wanted}", f"needs {error.name}; run: {remedy}")
+        fix = install_command(_extras(selected or ""))
+        print_error(f"smartgw {selected}", f"needs {error.name}; run: {fix}")
     except CommandError as error:
-        complain(f"smartgw {wanted}", str(error))
+        print_error(f"smartgw {selected}", str(error))
     except UnicodeEncodeError as error:
         # Invalid UTF-8 in an argument arrives as lone surrogates.
         if error.encoding != "utf-8":
             raise
-        complain(f"smartgw {wanted}", "an argument is not valid UTF-8")
+        print_error(f"smartgw {selected}", "an argument is not valid UTF-8")
         return 2
     except KeyboardInterrupt:
         pass
@@ -311,13 +311,13 @@ def main(argv: Sequence[str]) -> int:
     return 1
 
 
-def _parser(wanted: str | None) -> Parser:
+def _parser(selected: str | None) -> Parser:
     """Build the parser, loading options only for the selected command."""
-    return make_parser(() if wanted is None else (wanted,))
+    return make_parser(() if selected is None else (selected,))
 
 
-def make_parser(wanted: Collection[str]) -> Parser:
-    """Return the parser. Only the commands in `wanted` are imported and have their options."""
+def make_parser(selected: Collection[str]) -> Parser:
+    """Return the parser. Only the commands in `selected` are imported and have their options."""
     parser = _RootParser("smartgw", description=DESCRIPTION)
     parser.add_argument("--version", action="store_true", help="show the version and exit")
     commands = parser.add_subparsers(
@@ -327,7 +327,7 @@ def make_parser(wanted: Collection[str]) -> Parser:
         # Shell completion offers only the commands that have a help text.
         listing: dict[str, Any] = {} if entry.group is Group.HIDDEN else {"help": entry.summary}
         subparser = commands.add_parser(name, description=f"{entry.summary}.", **listing)
-        if name in wanted:
+        if name in selected:
             _configure(subparser, _load(name))
             subparser.set_defaults(usage_error=subparser.error, load_config=_load_config)
     return parser
@@ -368,13 +368,13 @@ def is_installed(name: str) -> bool:
     try:
         _load(name)
     except ModuleNotFoundError as error:
-        if not _foreign(error):
+        if not _is_third_party(error):
             raise
         return False
     return True
 
 
-def _foreign(error: ModuleNotFoundError) -> bool:
+def _is_third_party(error: ModuleNotFoundError) -> bool:
     return not (error.name or "smartgw").startswith("smartgw")
 
 

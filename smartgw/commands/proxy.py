@@ -22,15 +22,15 @@ from smartgw.base.hostnames import canonical_hostname
 from smartgw.base.os.scratch import ScratchFolder, write_private
 from smartgw.base.settings.values import is_email, split_host_port
 from smartgw.cli import progress
-from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable, ask, done
+from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable, send_api_request, response_body
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import report
-from smartgw.cli.parser import Command, app_address, argument, between, checked
-from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, wait_for
+from smartgw.cli.parser import Command, app_address, argument, int_in_range, argument_type
+from smartgw.commands.demo.children import Child, ChildFailed, ProcessGuard, stop_children, wait_for
 from smartgw.commands.demo.main import Interrupted, Signals
-from smartgw.commands.host.join import LIMIT
-from smartgw.commands.proxy_files import APP, HOST, SiteFiles, every_address, plan_site
-from smartgw.features.apps.cli.options import MEMBERS
+from smartgw.commands.host.join import DEFAULT_RATE_LIMIT
+from smartgw.commands.proxy_files import APP, HOST, SiteFiles, wildcard_addresses, plan_site
+from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw.features.certificates.cli import root_path
 
 EXAMPLES = """\
@@ -47,8 +47,8 @@ examples:
   smartgw proxy --from example.com --from www.example.com \\
     --to http://127.0.0.1:3000 --save site
 """
-_START_SECONDS: Final = 60.0
-_LOOK_SECONDS: Final = 0.25
+_START_TIMEOUT: Final = 60.0
+_POLL_INTERVAL: Final = 0.25
 
 
 def run(args: argparse.Namespace) -> int:
@@ -73,23 +73,23 @@ def run(args: argparse.Namespace) -> int:
             files.write()
             for name, command in files.commands().items():
                 log = folder / f"{name}.log"
-                ours = command[0] == sys.executable
-                if ours:  # import once for both forks, while NATS starts
+                is_python = command[0] == sys.executable
+                if is_python:  # import once for both forks, while NATS starts
                     importlib.import_module("smartgw.app").feature_classes()
-                children.append(Child(name, command, log, guard, os.environ, imported=ours))
+                children.append(Child(name, command, log, guard, os.environ, imported=is_python))
             progress.show("starting ...")
             gateway = ApiEndpoint(files.internal)
             wait_for(
-                lambda: _registered(gateway, args.names, signals),
+                lambda: _register_app(gateway, args.names, signals),
                 children,
-                _START_SECONDS,
+                _START_TIMEOUT,
                 "the gateway to respond",
             )
             _watch(_Site(files, args, gateway), children, signals, as_json=args.json)
         except Interrupted:
             return 1
-        except Died as died:
-            raise CommandError(str(died)) from None
+        except ChildFailed as failure:
+            raise CommandError(str(failure)) from None
         except FileExistsError as error:
             raise CommandError(
                 f"{error}; choose another --save directory, or remove the file"
@@ -99,16 +99,16 @@ def run(args: argparse.Namespace) -> int:
         finally:
             progress.clear()
             # Stop NATS last, because the gateway and host announce their shutdown over it.
-            so_far = signals.count
+            initial_count = signals.count
             for group in (children[1:], children[:1]):
-                end(group, lambda: signals.count > so_far)
+                stop_children(group, lambda: signals.count > initial_count)
             guard.close()
     return 0
 
 
 def _check_port(option: str, port: int) -> None:
     """Raise CommandError, with a suggested fix, if the port cannot be bound."""
-    for address in every_address(port):
+    for address in wildcard_addresses(port):
         host, _ = split_host_port(address)
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -132,35 +132,35 @@ def _check_port(option: str, port: int) -> None:
 
 
 @contextlib.contextmanager
-def _folder(named: Path | None) -> Iterator[Path]:
-    if named is None:
+def _folder(save_dir: Path | None) -> Iterator[Path]:
+    if save_dir is None:
         with ScratchFolder() as scratch:
             yield scratch.path
         return
     try:
-        named.mkdir(mode=0o700, parents=True, exist_ok=True)
+        save_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
-        raise CommandError(f"cannot use {named}: {error.strerror}") from None
-    yield named.absolute()
+        raise CommandError(f"cannot use {save_dir}: {error.strerror}") from None
+    yield save_dir.absolute()
 
 
-def _registered(gateway: ApiEndpoint, names: Sequence[str], signals: Signals) -> bool:
+def _register_app(gateway: ApiEndpoint, names: Sequence[str], signals: Signals) -> bool:
     """Register the app and its domains. Return False if the gateway is not ready yet."""
     signals.check()
     path = f"/api/v3/apps/{APP}"
-    wanted: dict[str, Any] = {"hostnames": sorted(set(names)), "limit": LIMIT}
+    body: dict[str, Any] = {"hostnames": sorted(set(names)), "limit": DEFAULT_RATE_LIMIT}
     try:
-        answer = ApiClient(gateway).create(path, wanted)
-        if answer.status == 412:
+        response = ApiClient(gateway).create(path, body)
+        if response.status == 412:
             # The app exists from a saved run, so preserve its other settings.
-            answer = ApiClient(gateway).update(
-                path, lambda app: {name: app[name] for name in MEMBERS} | wanted
+            response = ApiClient(gateway).update(
+                path, lambda app: {name: app[name] for name in WRITABLE_FIELDS} | body
             )
     except Unreachable:
         return False
-    if answer.status == 503:
+    if response.status == 503:
         return False
-    done(answer, (200, 201))
+    response_body(response, (200, 201))
     return True
 
 
@@ -175,7 +175,7 @@ class _Site:
         port = "" if files.https_port == 443 else f":{files.https_port}"
         self.urls = [f"https://{name}{port}/" for name in args.names]
 
-    def trust(self) -> list[str]:
+    def trust_instructions(self) -> list[str]:
         """Save the local CA's root certificates, if it is in use, and return usage instructions."""
         roots: dict[str, str] = {}
         with contextlib.suppress(Unreachable):
@@ -189,7 +189,7 @@ class _Site:
             f"  curl --cacert {shlex.quote(str(self._roots))} {self.urls[0]}",
         ]
 
-    def missing(self) -> str | None:
+    def diagnose(self) -> str | None:
         """Return the action that the user must take, "" to keep waiting, or None if the site
         is up.
         """
@@ -198,16 +198,16 @@ class _Site:
         except OSError:
             return f"nothing is listening at {self._to}: start your app"
         try:
-            found = ApiClient(self._gateway).get("/api/v3/certificates")["certificates"]
-            for one in found:
-                if one["name"] in self._names and one["state"] in ("missing", "ordering"):
-                    parts = filter(None, (one["reason"], one["hint"]))
-                    why = "; ".join(parts)
-                    return f"{one['name']} has no certificate: {why}" if why else ""
-            if not {one["name"] for one in found}.issuperset(self._names):
+            certificates = ApiClient(self._gateway).get("/api/v3/certificates")["certificates"]
+            for certificate in certificates:
+                if certificate["name"] in self._names and certificate["state"] in ("missing", "ordering"):
+                    parts = filter(None, (certificate["reason"], certificate["hint"]))
+                    details = "; ".join(parts)
+                    return f"{certificate['name']} has no certificate: {details}" if details else ""
+            if not {certificate["name"] for certificate in certificates}.issuperset(self._names):
                 return ""
-            host = ask(self._gateway, "GET", f"/api/v3/hosts/{HOST}")
-            ready = ask(self._gateway, "GET", "/readyz").status == 200
+            host = send_api_request(self._gateway, "GET", f"/api/v3/hosts/{HOST}")
+            ready = send_api_request(self._gateway, "GET", "/readyz").status == 200
         except Unreachable:
             return ""
         serving = ready and host.status == 200 and host.body["state"] == "healthy"
@@ -216,22 +216,22 @@ class _Site:
 
 def _watch(site: _Site, children: Sequence[Child], signals: Signals, *, as_json: bool) -> None:
     """Report changes in the site's status until a signal arrives. Raises ChildFailed."""
-    told: str | None = ""
+    last_status: str | None = ""
     while not signals.count:
-        if (missing := site.missing()) and missing != told:
+        if (missing := site.diagnose()) and missing != last_status:
             progress.clear()
             report([missing], sys.stderr)
-        elif missing is None and told is not None:
+        elif missing is None and last_status is not None:
             progress.clear()
             print(json.dumps({"urls": site.urls}) if as_json else "\n".join(site.urls), flush=True)
-            sys.stderr.writelines(f"{line}\n" for line in site.trust())
-        elif missing == "" and not told:
+            sys.stderr.writelines(f"{line}\n" for line in site.trust_instructions())
+        elif missing == "" and not last_status:
             progress.show("ordering a certificate ...")
-        told = told if missing == "" else missing
+        last_status = last_status if missing == "" else missing
         for child in children:
-            if child.ended():
-                raise Died(child.report())
-        time.sleep(_LOOK_SECONDS)
+            if child.has_exited():
+                raise ChildFailed(child.report())
+        time.sleep(_POLL_INTERVAL)
 
 
 def _email(text: str) -> str:
@@ -247,7 +247,7 @@ COMMAND = Command(
             "--from",
             dest="names",
             metavar="HOSTNAME",
-            type=checked(canonical_hostname),
+            type=argument_type(canonical_hostname),
             action="append",
             required=True,
             help="domain to serve (repeatable)",
@@ -255,7 +255,7 @@ COMMAND = Command(
         argument(
             "--to",
             metavar="URL",
-            type=checked(app_address),
+            type=argument_type(app_address),
             required=True,
             help="the app's address, such as http://127.0.0.1:3000",
         ),
@@ -268,14 +268,14 @@ COMMAND = Command(
         argument(
             "--http-port",
             metavar="PORT",
-            type=between(1, 65_535),
+            type=int_in_range(1, 65_535),
             default=80,
             help="HTTP port (default: 80)",
         ),
         argument(
             "--https-port",
             metavar="PORT",
-            type=between(1, 65_535),
+            type=int_in_range(1, 65_535),
             default=443,
             help="HTTPS port (default: 443)",
         ),
@@ -294,7 +294,7 @@ COMMAND = Command(
         argument(
             "--email",
             metavar="ADDRESS",
-            type=checked(_email),
+            type=argument_type(_email),
             help="contact address for the ACME account; some CAs require one",
         ),
         argument("--json", action="store_true", help="print the URLs as JSON"),

@@ -16,8 +16,8 @@ from smartgw.commands.demo.cluster import (
     BASE_DOMAIN,
     INTERNAL_PORT,
     NATS_PORT,
-    Ports,
-    fresh_key,
+    PortAllocator,
+    regenerate_key,
     has_ipv6,
     nats_binary,
     toml,
@@ -30,7 +30,7 @@ APP: Final = "site"
 HOST: Final = "site-1"
 _HOST_PORT: Final = 9_000
 _CONTACT_LINE: Final = re.compile(r"^email = .*\n", re.MULTILINE)
-_PORTS: Final = "ports.json"
+_PORTS_FILE: Final = "ports.json"
 _RENAMED: Final = {
     "\n[certs]\nauthorities = ": "\n[acme]\ndirectories = ",
     "\nauthority_ca = ": "\nca_file = ",
@@ -46,7 +46,7 @@ _RENAMED: Final = {
     " --bus-nkey ": " --nats-nkey ",
 }
 """Text that earlier versions wrote to a site's files, and its current equivalent."""
-_UNIT: Final = """\
+_UNIT_TEMPLATE: Final = """\
 # Written by `smartgw proxy`. To have systemd run the site:
 #   sudo systemctl enable --now {folder}/*.service
 [Unit]
@@ -67,7 +67,7 @@ NoNewPrivileges=yes
 [Install]
 WantedBy=multi-user.target
 """
-_PLAIN: Final = re.compile(r"[\w@+=:,./-]+", re.ASCII)
+_SAFE_ARGUMENT: Final = re.compile(r"[\w@+=:,./-]+", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +107,8 @@ class SiteFiles:
             "cluster": APP,
             "id": HOST,
             "key": str(self.folder / "host.seed"),
-            "nats": self._bus,
-            "nats-nkey": str(self._bus_seed),
+            "nats": self._nats_url,
+            "nats-nkey": str(self._nats_seed),
             "gateway": f"http://{self.internal}",
         }
         options = (word for name, value in host.items() for word in (f"--{name}", value))
@@ -120,9 +120,9 @@ class SiteFiles:
 
     def write(self) -> None:
         """Write the site's files. Raises FileExistsError if saved files have different settings."""
-        texts = {"smartgw.toml": self._settings(), "nats.conf": self._nats()}
+        texts = {"smartgw.toml": self._settings(), "nats.conf": self._nats_conf()}
         for name, command in self.commands().items():
-            texts[f"smartgw-{name}.service"] = _UNIT.format(
+            texts[f"smartgw-{name}.service"] = _UNIT_TEMPLATE.format(
                 folder=self.folder,
                 what=f"Smart Gateway: {name} of {self.folder.name}",
                 command=" ".join(map(_quoted, command)),
@@ -140,19 +140,19 @@ class SiteFiles:
                 texts[name] = saved
         for seed in ("host.seed", "cluster.seed"):
             if not (self.folder / seed).exists():
-                fresh_key(self.folder / seed)
+                regenerate_key(self.folder / seed)
         key = keyfile.load(self.folder / "host.seed").public_key
         texts["enrollment.toml"] = enrollment_entry(HOST, key, APP, [APP])
-        texts[_PORTS] = json.dumps([self.internal_port, self.nats_port, self.host_port])
+        texts[_PORTS_FILE] = json.dumps([self.internal_port, self.nats_port, self.host_port])
         for name, text in texts.items():
             write_private(self.folder / name, text)
 
     @property
-    def _bus_seed(self) -> Path:
+    def _nats_seed(self) -> Path:
         return self.folder / "bus.seed"
 
     @property
-    def _bus(self) -> str:
+    def _nats_url(self) -> str:
         return f"nats://127.0.0.1:{self.nats_port}"
 
     def _settings(self) -> str:
@@ -169,14 +169,14 @@ class SiteFiles:
             acme["email"] = self.contact
         sections: dict[str, dict[str, object]] = {
             "listen": {
-                "http": every_address(self.http_port),
-                "https": every_address(self.https_port),
+                "http": wildcard_addresses(self.http_port),
+                "https": wildcard_addresses(self.https_port),
                 "internal": self.internal,
             },
             "acme": acme,
             # The operator owns these domains, so accept any address that they resolve to.
             "domains": {"private_networks": ["0.0.0.0/0", "::/0"]},
-            "nats": {"servers": [self._bus], "nkey_seed_file": str(self._bus_seed)},
+            "nats": {"servers": [self._nats_url], "nkey_seed_file": str(self._nats_seed)},
             "discovery": {"heartbeat_interval": 1.0, "max_missed_heartbeats": 15},
             "enrollment": {"mode": "required", "file": str(self.folder / "enrollment.toml")},
             "identity": {"seed_file": str(self.folder / "cluster.seed")},
@@ -186,15 +186,15 @@ class SiteFiles:
             # There is no load balancer to notify, and Ctrl-C should not wait for endless streams.
             "processes": {"shutdown_delay": 0, "stream_drain_timeout": 0},
         }
-        return toml(top) + "".join(f"\n[{name}]\n{toml(each)}" for name, each in sections.items())
+        return toml(top) + "".join(f"\n[{name}]\n{toml(values)}" for name, values in sections.items())
 
-    def _nats(self) -> str:
-        kept = json.dumps(str(self.folder / "nats"))
-        bounds = "max_memory_store: 64MB, max_file_store: 1GB"
+    def _nats_conf(self) -> str:
+        store_dir = json.dumps(str(self.folder / "nats"))
+        limits = "max_memory_store: 64MB, max_file_store: 1GB"
         listen = f'listen: "127.0.0.1:{self.nats_port}"'
         # Require authentication, because other users of this machine can connect too.
-        access = f"authorization {{ users: [{{ nkey: {user_key(self._bus_seed)} }}] }}"
-        return f"{listen}\n{access}\njetstream {{ store_dir: {kept}, {bounds} }}\n"
+        access = f"authorization {{ users: [{{ nkey: {user_key(self._nats_seed)} }}] }}"
+        return f"{listen}\n{access}\njetstream {{ store_dir: {store_dir}, {limits} }}\n"
 
 
 def plan_site(
@@ -211,10 +211,10 @@ def plan_site(
     The internal ports are read from the directory if it was saved, or else chosen from free ports.
     """
     try:
-        others = json.loads((folder / _PORTS).read_bytes())
+        internal_ports = json.loads((folder / _PORTS_FILE).read_bytes())
     except FileNotFoundError:
-        others = map(Ports().choose, (INTERNAL_PORT, NATS_PORT, _HOST_PORT))
-    internal, nats, host = others
+        internal_ports = map(PortAllocator().choose, (INTERNAL_PORT, NATS_PORT, _HOST_PORT))
+    internal, nats, host = internal_ports
     return SiteFiles(folder, to, *ports, authority, authority_ca, internal, nats, host, contact)
 
 
@@ -225,7 +225,7 @@ def _upgrade_names(text: str) -> str:
     return text
 
 
-def every_address(port: int) -> list[str]:
+def wildcard_addresses(port: int) -> list[str]:
     """Return the addresses for a port on all interfaces, IPv4 and IPv6."""
     return [f"0.0.0.0:{port}", *([f"[::]:{port}"] if has_ipv6() else [])]
 
@@ -233,4 +233,4 @@ def every_address(port: int) -> list[str]:
 def _quoted(word: str) -> str:
     """Quote an argument for systemd (systemd.service(5), "Command lines")."""
     escaped = word.replace("%", "%%").replace("$", "$$")
-    return escaped if _PLAIN.fullmatch(escaped) else json.dumps(escaped, ensure_ascii=False)
+    return escaped if _SAFE_ARGUMENT.fullmatch(escaped) else json.dumps(escaped, ensure_ascii=False)

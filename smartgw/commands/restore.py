@@ -9,7 +9,7 @@ from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import JSON, Command, argument
 from smartgw.commands.backup import CONFIG, load_settings, local_keys, with_nats
-from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
+from smartgw.state.buckets import DURABLE_BUCKETS, RESTORE_KEY, BucketKind
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
@@ -55,12 +55,12 @@ async def _restore(
     from smartgw.features.backup.restore import needs_force, plan_restore, restore_bucket
     from smartgw.features.backup.sources import data_of, from_gateway, is_incomplete, needs_restore
 
-    def say(line: str) -> None:
+    def print_progress(line: str) -> None:
         if not args.json:
             print(line, flush=True)
 
     # The state comes last, so that restored apps find their certificates and order no new ones.
-    kinds = [kind for kind in reversed(DURABLE) if not args.only or kind.label in args.only]
+    kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not args.only or kind.label in args.only]
     live = {kind: await client.read(kind) for kind in kinds}
     if backup is None:
         sources = {
@@ -86,14 +86,14 @@ async def _restore(
     for kind in kinds:
         name = client.name(kind)
         if kind not in sources:
-            say(f"{name}: left unchanged")
+            print_progress(f"{name}: left unchanged")
             continue
         current = data_of(kind, live[kind]).records
         plan = plan_restore(kind, sources[kind].records, current)
         if plan.is_empty and current and not is_incomplete(live[kind]):
-            say(f"{name}: up to date")
+            print_progress(f"{name}: up to date")
             continue
-        say(
+        print_progress(
             f"{name}: {len(plan.add):,} records to add, {len(plan.overwrite):,} to overwrite, "
             f"{len(plan.delete):,} to delete"
         )
@@ -109,11 +109,11 @@ async def _restore(
     if backup is not None and BucketKind.STATE in pending:
         newer = _changes_only_on_gateway(backup, live[BucketKind.STATE], settings)
     if newer:
-        say(f"This gateway's copy of the state has {newer:,} changes that the backup lacks.")
-    needs = bool(in_use or newer)
-    report = {"changes": changes, "needs_force": needs, "dry_run": args.dry_run}
+        print_progress(f"This gateway's copy of the state has {newer:,} changes that the backup lacks.")
+    force_required = bool(in_use or newer)
+    report = {"changes": changes, "needs_force": force_required, "dry_run": args.dry_run}
     if args.dry_run:
-        say(f"Nothing was written.{' The restore needs --force.' if needs else ''}")
+        print_progress(f"Nothing was written.{' The restore needs --force.' if force_required else ''}")
         return report
     if newer and not args.force:
         raise CommandError(
@@ -137,9 +137,9 @@ async def _restore(
             await restore_bucket(client, kind, sources[kind], replicas)
         except BackupError as error:
             raise CommandError(f"{error}. The restore is incomplete; run it again") from None
-        say(f"{client.name(kind)}: restored and verified")
+        print_progress(f"{client.name(kind)}: restored and verified")
     if args.from_gateway and BucketKind.USAGE in pending:
-        say("Gateways have no copy of past usage. Use: smartgw restore --only usage FILE")
+        print_progress("Gateways have no copy of past usage. Use: smartgw restore --only usage FILE")
     return report
 
 
@@ -197,7 +197,7 @@ COMMAND = Command(
         argument(
             "--only",
             action="append",
-            choices=[kind.label for kind in DURABLE],
+            choices=[kind.label for kind in DURABLE_BUCKETS],
             help="restore only this bucket (repeatable)",
         ),
         argument("--force", action="store_true", help="overwrite and delete live records"),

@@ -15,9 +15,9 @@ from smartgw.cli.parser import Command, argument
 from smartgw.cli.process import (
     cancel_on_signal,
     log_to_stderr,
-    on_end,
-    open_many_files,
-    quiet_loop,
+    on_shutdown_signal,
+    raise_open_file_limit,
+    rate_limit_loop_errors,
 )
 
 if TYPE_CHECKING:
@@ -46,11 +46,11 @@ _log = logging.getLogger("smartgw")
 
 def run(args: argparse.Namespace) -> int:
     # Record a SIGHUP that arrives during startup, which would otherwise kill the process.
-    early: list[int] = []
-    signal.signal(signal.SIGHUP, lambda number, _: early.append(number))
+    early_sighups: list[int] = []
+    signal.signal(signal.SIGHUP, lambda number, _: early_sighups.append(number))
     import uvloop
 
-    from smartgw.base.os.listeners import activated
+    from smartgw.base.os.listeners import activated_sockets
     from smartgw.base.settings.load import ConfigError
     from smartgw.commands.config import load_config
     from smartgw_hosts.protocol.enrollment import EnrollmentError
@@ -59,38 +59,38 @@ def run(args: argparse.Namespace) -> int:
     if args.workers is not None:
         env["SMARTGW_PROCESSES__WORKERS"] = args.workers
 
-    def read() -> "Settings":
+    def read_settings() -> "Settings":
         return load_config(args.config, env)
 
     try:
-        settings = read()
+        settings = read_settings()
     except ConfigError as error:
         count = len(error.problems)
         raise CommandError(
             f"the configuration has {count} problem{'s' * (count != 1)}\n{error}"
         ) from None
     log_to_stderr(settings.log.level, as_json=args.json)
-    open_many_files()
+    raise_open_file_limit()
     try:
-        passed = activated(os.environ, os.getpid())
-        uvloop.run(_serve(settings, read, passed, early, as_json=args.json))
+        inherited_sockets = activated_sockets(os.environ, os.getpid())
+        uvloop.run(_serve(settings, read_settings, inherited_sockets, early_sighups, as_json=args.json))
     except EnrollmentError as error:
         raise CommandError(f"the enrollment file is invalid\n{error}") from None
     except OSError as error:
         # For example, a port is in use, an address is not local, or a log cannot be opened.
         reason = error.strerror or str(error)
-        where = f": {error.filename}" if error.filename else ""
+        detail = f": {error.filename}" if error.filename else ""
         if error.errno == errno.EADDRINUSE:
-            where += "; a gateway that was just stopped may still be draining its connections"
-        raise CommandError(f"cannot start: {reason}{where}") from None
+            detail += "; a gateway that was just stopped may still be draining its connections"
+        raise CommandError(f"cannot start: {reason}{detail}") from None
     return 0
 
 
 async def _serve(
     settings: "Settings",
-    read: Callable[[], "Settings"],
-    passed: Sequence["ListeningSocket"],
-    early: Sequence[int],
+    read_settings: Callable[[], "Settings"],
+    inherited_sockets: Sequence["ListeningSocket"],
+    early_sighups: Sequence[int],
     *,
     as_json: bool,
 ) -> None:
@@ -105,13 +105,13 @@ async def _serve(
     from smartgw.app import SmartGateway
 
     cancel_on_signal()
-    quiet_loop(_log)
+    rate_limit_loop_errors(_log)
     if settings.enrollment.mode == "first-use":
         _log.warning(
             "TRUST ON FIRST USE is enabled: anyone with access to NATS can take over an app's "
             'traffic. Use it only for development; otherwise set enrollment.mode = "required"'
         )
-    gateway = SmartGateway(settings, activated=passed, as_json=as_json)
+    gateway = SmartGateway(settings, activated=inherited_sockets, as_json=as_json)
     tasks: set[asyncio.Task[None]] = set()
 
     def spawn(coroutine: Coroutine[None, None, None]) -> None:
@@ -119,49 +119,49 @@ async def _serve(
         tasks.add(task)
         task.add_done_callback(tasks.discard)
 
-    wanted = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, wanted.set)
-    if early:
-        wanted.set()
+    reload_requested = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload_requested.set)
+    if early_sighups:
+        reload_requested.set()
 
     async def reload() -> None:
-        while await wanted.wait():
-            wanted.clear()
+        while await reload_requested.wait():
+            reload_requested.clear()
             try:
-                await _reload(gateway, read)
+                await _reload(gateway, read_settings)
             except Exception:  # a bug must not disable later reloads
                 _log.exception("failed to reload the configuration")
 
     try:
         await gateway.start()
         spawn(reload())
-        on_end(lambda number: spawn(_leave(gateway, number)))
+        on_shutdown_signal(lambda number: spawn(_drain(gateway, number)))
         http = ", ".join((*settings.listen.http, *settings.listen.https))
         _log.info("serving on %s, internal %s", http, settings.listen.internal)
-        await gateway.core.leaving.ended.wait()
+        await gateway.core.drain.ended.wait()
     except asyncio.CancelledError:
         _log.info("shutting down")
     finally:
         await gateway.stop()
 
 
-async def _leave(gateway: "SmartGateway", number: int) -> None:
+async def _drain(gateway: "SmartGateway", number: int) -> None:
     """Drain the gateway.
 
     The wait for load balancers is skipped after Ctrl-C, or if the gateway is not ready.
     """
     _log.info("shutting down")
     wait = number == signal.SIGTERM and gateway.core.readiness.check().ready
-    await gateway.core.leaving.begin(wait=wait, final=True)
+    await gateway.core.drain.begin(wait=wait, final=True)
 
 
-async def _reload(gateway: "SmartGateway", read: Callable[[], "Settings"]) -> None:
+async def _reload(gateway: "SmartGateway", read_settings: Callable[[], "Settings"]) -> None:
     from smartgw.base.settings.load import ConfigError
     from smartgw_hosts.protocol.enrollment import EnrollmentError
 
     try:
         # Read the files in a thread, so that traffic is not blocked.
-        await gateway.reload(await asyncio.to_thread(read))
+        await gateway.reload(await asyncio.to_thread(read_settings))
     except (ConfigError, EnrollmentError, OSError) as error:
         _log.error(
             "the new configuration was rejected, so the current one stays active:\n%s", error

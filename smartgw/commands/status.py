@@ -10,10 +10,10 @@ from itertools import islice
 from typing import Any
 
 from smartgw.cli import client, installation
-from smartgw.cli.client import WHERE, ApiClient, ApiEndpoint, Unreachable
-from smartgw.cli.output import clean, duration, packed, plural, redraw, show, table, width
+from smartgw.cli.client import GATEWAY_SELECTION_HELP, ApiClient, ApiEndpoint, Unreachable
+from smartgw.cli.output import sanitize, duration, pack_lines, plural, redraw, print_lines, table, width
 from smartgw.cli.parser import Command, argument
-from smartgw.cli.tables import MAX_PROBLEMS, MAX_ROWS, hosts_table, present_problems, problems_list
+from smartgw.cli.tables import MAX_PROBLEMS, MAX_ROWS, hosts_table, active_problems, problem_lines
 
 WATCH_INTERVAL = 2.0
 
@@ -32,154 +32,154 @@ def run(args: argparse.Namespace) -> int:
 
 def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
     def details(endpoint: ApiEndpoint) -> dict[str, Any]:
-        status = ask(endpoint)
+        status = fetch_status(endpoint)
         pages = ApiClient(endpoint).pages("/api/v3/hosts")
-        most = None if args.json else int(args.hosts)
-        hosts = [host for page in islice(pages, most) for host in page["hosts"]]
+        max_pages = None if args.json else int(args.hosts)
+        hosts = [host for page in islice(pages, max_pages) for host in page["hosts"]]
         problems = ApiClient(endpoint).get("/api/v3/problems")["problems"]
         return {"status": status, "hosts": hosts, "problems": problems}
 
-    found = client.ask_each(
-        endpoints, lambda one: {**details(one), "installation": installation.read(one)}
+    results = client.query_gateways(
+        endpoints, lambda target: {**details(target), "installation": installation.fetch_overview(target)}
     )
-    answered = [
+    responses = [
         (endpoint, gateway.pop("installation"))
-        for endpoint, gateway in zip(endpoints, found, strict=True)
+        for endpoint, gateway in zip(endpoints, results, strict=True)
         if "error" not in gateway
     ]
-    overview = installation.merge([overview for _, overview in answered])
+    overview = installation.merge([overview for _, overview in responses])
     if args.gateways or args.hosts or args.apps or args.json:
-        relayed, _ = installation.others(answered, every_gateway=args.gateways)
-        found += client.ask_each(relayed, details)
+        relayed, _ = installation.relayed_endpoints(responses, every_gateway=args.gateways)
+        results += client.query_gateways(relayed, details)
     if args.json:
-        print(json.dumps({"gateways": found, "installation": overview}), flush=True)
+        print(json.dumps({"gateways": results, "installation": overview}), flush=True)
     else:
-        told = [gateway for gateway in found if "error" not in gateway]
-        silent = len(found) - len(told)
+        reports = [gateway for gateway in results if "error" not in gateway]
+        failed_count = len(results) - len(reports)
         if args.watch and sys.stdout.isatty():
             # Reserve two lines for the error of each gateway that did not respond.
-            redraw(_lines(told, overview, silent, args), 2 * silent)
+            redraw(_lines(reports, overview, failed_count, args), 2 * failed_count)
         else:
-            show(_lines(told, overview, silent, args))
+            print_lines(_lines(reports, overview, failed_count, args))
         sys.stdout.flush()
-    return client.name_silent("status", found)
+    return client.report_failed_gateways("status", results)
 
 
 def _lines(
-    told: Sequence[Mapping[str, Any]],
+    reports: Sequence[Mapping[str, Any]],
     overview: installation.Overview,
-    silent: int,
+    failed_count: int,
     args: argparse.Namespace,
 ) -> Iterator[str]:
     """Yield the report for the gateways that responded. `failed_count` others did not."""
-    if told:
-        problems = [gateway["problems"] for gateway in told]
-        present = present_problems(problems)
+    if reports:
+        problems = [gateway["problems"] for gateway in reports]
+        active = active_problems(problems)
         warnings = list(islice(installation.warnings(overview), MAX_PROBLEMS))
-        if silent and not present:
+        if failed_count and not active:
             yield "Some gateways are not responding. The others report no problems yet."
-        elif present or not warnings:
-            yield from problems_list(problems)
+        elif active or not warnings:
+            yield from problem_lines(problems)
         yield from warnings
-        clusters = installation.clusters_rows(overview, present)
-        yield from ("", *table([installation.CLUSTER_HEADS, *clusters]))
+        clusters = installation.cluster_rows(overview, active)
+        yield from ("", *table([installation.CLUSTER_COLUMNS, *clusters]))
         yield from ("", *installation.gateways_table(overview))
-        if nats := list(nats_lines(told[0]["status"])):
+        if nats := list(nats_lines(reports[0]["status"])):
             yield from ("", *nats)
-    for gateway in told:
+    for gateway in reports:
         status = gateway["status"]
         if args.gateways:
-            yield from ("", *head(status))
+            yield from ("", *gateway_details(status))
         if args.hosts:
             total = status["hosts"]["total"]
-            yield from ("", *_of(status), *hosts_table(gateway["hosts"], total))
+            yield from ("", *_heading(status), *hosts_table(gateway["hosts"], total))
         if args.apps:
-            yield from ("", *_of(status), *apps_table(status))
+            yield from ("", *_heading(status), *apps_table(status))
 
 
-def ask(endpoint: ApiEndpoint) -> dict[str, Any]:
+def fetch_status(endpoint: ApiEndpoint) -> dict[str, Any]:
     """Fetch a gateway's status.
 
     Raises:
         Unreachable: No gateway responds at the endpoint.
         CommandError: The gateway rejected the request.
     """
-    answer = client.ask(endpoint, "GET", "/api/v3/status")
-    if answer.status == 404:
+    response = client.send_api_request(endpoint, "GET", "/api/v3/status")
+    if response.status == 404:
         raise Unreachable(
             f"{endpoint.address} returned 404 for /api/v3/status; pass a gateway's internal "
             "listener with --endpoint HOST:PORT"
         )
-    return dict(client.done(answer))
+    return dict(client.response_body(response))
 
 
-def _of(status: Mapping[str, Any]) -> Iterable[str]:
+def _heading(status: Mapping[str, Any]) -> Iterable[str]:
     yield f"{status['gateway']['id']} of cluster {status['gateway']['cluster']}"
 
 
-def head(status: Mapping[str, Any]) -> Iterable[str]:
+def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
     """Yield the details of one gateway, omitting sections that it does not report."""
     if gateway := status.get("gateway"):
-        facts = [f"{gateway.get('id')} of cluster {gateway.get('cluster')}"]
+        values = [f"{gateway.get('id')} of cluster {gateway.get('cluster')}"]
         if version := gateway.get("version"):
-            facts.append(f"version {version}")
+            values.append(f"version {version}")
         if gateway.get("compiled"):
-            facts.append("compiled")
+            values.append("compiled")
         if started := gateway.get("started_at"):
-            facts.append(f"up {duration(max(0.0, time.time() - started))}")
+            values.append(f"up {duration(max(0.0, time.time() - started))}")
         if pid := gateway.get("pid"):
-            facts.append(f"pid {pid}")
-        yield from _fact("gateway", facts)
-        yield from _fact(
+            values.append(f"pid {pid}")
+        yield from _labeled_line("gateway", values)
+        yield from _labeled_line(
             "listens", [*gateway.get("http", []), f"internal {gateway.get('internal')}"]
         )
     readiness = status.get("readiness", {})
-    yield from _fact("ready", ["yes" if readiness.get("ready") else f"no: {_missing(readiness)}"])
+    yield from _labeled_line("ready", ["yes" if readiness.get("ready") else f"no: {_unready_reasons(readiness)}"])
     if drained := status.get("gateway", {}).get("drained_hosts"):
         undo = "smartgw undrain --host ID"
         more = f" and {len(drained) - 5} more" if len(drained) > 5 else ""
-        yield from _fact("drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo])
+        yield from _labeled_line("drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo])
     if bus := status.get("nats_client"):
-        facts = ["connected" if bus.get("connected") else "disconnected"]
-        facts += [
+        values = ["connected" if bus.get("connected") else "disconnected"]
+        values += [
             plural(bus[key], key) for key in ("servers", "reconnects", "drops") if bus.get(key)
         ]
-        yield from _fact("NATS", facts)
+        yield from _labeled_line("NATS", values)
     if shared := status.get("shared_state"):
-        yield from _fact("state", _shared(shared))
+        yield from _labeled_line("state", _state_summary(shared))
     if (peers := status.get("peers")) and peers["mode"] != "none":
-        yield from _fact("clusters", _clusters(peers))
+        yield from _labeled_line("clusters", _cluster_summary(peers))
     if (zones := status.get("dns")) and (zones["zones"] or zones["listen"]):
-        yield from _fact("dns", _dns(zones))
+        yield from _labeled_line("dns", _dns_summary(zones))
     if (domains := status.get("domains")) and domains["claims"]:
-        yield from _fact("domains", _domains(domains))
+        yield from _labeled_line("domains", _domain_summary(domains))
     if certificates := status.get("certificates"):
-        yield from _fact("certs", _certificates(certificates))
+        yield from _labeled_line("certs", _certificate_summary(certificates))
     if traffic := status.get("traffic"):
-        words = {
+        labels = {
             "requests": "requests",
             "in_flight": "in flight",
             "connections": "connections",
             "upstream_connections": "upstream connections",
         }
-        facts = [plural(traffic[key], word) for key, word in words.items() if key in traffic]
-        yield from _fact("traffic", [*facts, *_counts(traffic.get("by_status", {}))])
-        if own := _counts(traffic.get("gateway_errors", {})):
-            yield from _fact("errors", own)
+        values = [plural(traffic[key], label) for key, label in labels.items() if key in traffic]
+        yield from _labeled_line("traffic", [*values, *_counts(traffic.get("by_status", {}))])
+        if errors := _counts(traffic.get("gateway_errors", {})):
+            yield from _labeled_line("errors", errors)
     tunnels = status.get("tunnels", {})
     if any(tunnels.values()):
-        facts = [f"{tunnels['open']} open"]
-        for what in ("closed", "refused"):
-            facts += [f"{what}: {why}" for why in _counts(tunnels.get(what, {}))]
-        yield from _fact("tunnels", facts)
+        values = [f"{tunnels['open']} open"]
+        for category in ("closed", "refused"):
+            values += [f"{category}: {reason}" for reason in _counts(tunnels.get(category, {}))]
+        yield from _labeled_line("tunnels", values)
     if workers := status.get("workers"):
-        facts = [f"{sum(worker['serving'] for worker in workers)} of {len(workers)} serving"]
+        values = [f"{sum(worker['serving'] for worker in workers)} of {len(workers)} serving"]
         restarts = sum(worker["restarts"] for worker in workers)
-        yield from _fact("workers", [*facts, *([plural(restarts, "restarts")] if restarts else [])])
+        yield from _labeled_line("workers", [*values, *([plural(restarts, "restarts")] if restarts else [])])
     if refused := _counts(status.get("discovery", {}).get("refused", {})):
-        yield from _fact("refused", [f"NATS messages: {refused[0]}", *refused[1:]])
+        yield from _labeled_line("refused", [f"NATS messages: {refused[0]}", *refused[1:]])
     if dropped := status.get("access_log", {}).get("dropped"):
-        yield from _fact("log", [f"{plural(dropped, 'lines')} dropped"])
+        yield from _labeled_line("log", [f"{plural(dropped, 'lines')} dropped"])
 
 
 def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
@@ -191,20 +191,20 @@ def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
         detail = f": {server['detail']}" if server["detail"] else ""
         servers.append(f"{server['name']}{address} {server['state']}{detail}")
     if servers:
-        yield from _fact("NATS", servers)
+        yield from _labeled_line("NATS", servers)
     for bucket in nats.get("buckets", ()):
         if bucket["error"]:
-            yield from _fact("bucket", [f"{bucket['name']}: replicas unknown ({bucket['error']})"])
+            yield from _labeled_line("bucket", [f"{bucket['name']}: replicas unknown ({bucket['error']})"])
             continue
         replicas = bucket["replicas"]
         current = sum(replica["state"] in ("leader", "current") for replica in replicas)
-        facts = [f"{bucket['name']}: {current}/{bucket['configured']} replicas current"]
+        values = [f"{bucket['name']}: {current}/{bucket['configured']} replicas current"]
         if bucket["configured"] > 1:
-            facts += [f"{replica['server']} {replica['state']}" for replica in replicas]
-        yield from _fact("bucket", facts)
+            values += [f"{replica['server']} {replica['state']}" for replica in replicas]
+        yield from _labeled_line("bucket", values)
 
 
-def _shared(shared: Mapping[str, Any]) -> Iterable[str]:
+def _state_summary(shared: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the shared state."""
     yield plural(shared["records"], "records")
     yield f"revision {shared['revision']}"
@@ -215,7 +215,7 @@ def _shared(shared: Mapping[str, Any]) -> Iterable[str]:
         yield f"{duration(shared['age_seconds'])} old"
 
 
-def _dns(zones: Mapping[str, Any]) -> Iterable[str]:
+def _dns_summary(zones: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the DNS zones."""
     if not zones["known"]:
         yield "zones not loaded yet"
@@ -230,18 +230,18 @@ def _dns(zones: Mapping[str, Any]) -> Iterable[str]:
         yield f"{len(zones['errors'])} with unapplied changes"
 
 
-def _certificates(certificates: Mapping[str, Any]) -> Iterable[str]:
+def _certificate_summary(certificates: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the certificates."""
     states = certificates["states"]
     yield from (f"{count} {state}" for state, count in states.items() if count)
-    if (left := certificates["seconds_left"]) is not None:
-        yield f"next expiry in {left // 86_400} days"
+    if (seconds_left := certificates["seconds_left"]) is not None:
+        yield f"next expiry in {seconds_left // 86_400} days"
     if certificates["missing"]:
         more = ", ..." if states["missing"] > len(certificates["missing"]) else ""
         yield f"missing for: {', '.join(certificates['missing'])}{more}; see smartgw certs"
 
 
-def _domains(domains: Mapping[str, Any]) -> Iterable[str]:
+def _domain_summary(domains: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the custom domains."""
     yield f"{domains['claims']} claimed"
     if domains.get("missing_names"):
@@ -250,18 +250,18 @@ def _domains(domains: Mapping[str, Any]) -> Iterable[str]:
         yield f"not served: {domains['missing']} ({names}{more}); see smartgw domains"
 
 
-def _clusters(peers: Mapping[str, Any]) -> Iterable[str]:
+def _cluster_summary(peers: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the cluster directory."""
     states = Counter(cluster["state"] for cluster in peers["clusters"])
     yield ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none known"
     yield f"{peers['mode']}, epoch {peers['epoch']}" if peers["epoch"] else peers["mode"]
     if peers["mode"] == "grace":
         yield f"confirmed {duration(peers['age_seconds'])} ago"
-    off = [name for name in ("affinity", "failover") if peers["epoch"] and not peers[name]]
-    yield from (f"{name} is off" for name in off)
+    disabled = [name for name in ("affinity", "failover") if peers["epoch"] and not peers[name]]
+    yield from (f"{name} is off" for name in disabled)
 
 
-def _missing(readiness: Mapping[str, Any]) -> str:
+def _unready_reasons(readiness: Mapping[str, Any]) -> str:
     return "; ".join(text.removeprefix("drain: ") for text in readiness.get("missing", []))
 
 
@@ -284,13 +284,13 @@ def _counts(counts: Mapping[str, int]) -> list[str]:
     return [f"{name} {count}" for name, count in sorted(counts.items()) if count]
 
 
-def _fact(name: str, facts: Iterable[object]) -> Iterable[str]:
-    parts = [clean(str(fact)) for fact in facts]
-    return packed(f"{name:<9} ", parts, " · ", width())
+def _labeled_line(name: str, values: Iterable[object]) -> Iterable[str]:
+    parts = [sanitize(str(value)) for value in values]
+    return pack_lines(f"{name:<9} ", parts, " · ", width())
 
 
 COMMAND = Command(
-    epilog=WHERE,
+    epilog=GATEWAY_SELECTION_HELP,
     arguments=(
         argument(
             "--gateways", action="store_true", help="also show each gateway and its components"
@@ -300,7 +300,7 @@ COMMAND = Command(
             "--apps", action="store_true", help="also show the announced apps and their hosts"
         ),
         argument("--watch", action="store_true", help="refresh every 2 seconds until Ctrl-C"),
-        *client.GATEWAY,
+        *client.GATEWAY_OPTIONS,
     ),
     run=run,
 )

@@ -21,35 +21,35 @@ examples:
 
 def run(args: argparse.Namespace) -> int:
     try:
-        built = record.read()
-        shown = built or record.of_source()
-        differences = record.differences(built) if built and args.verify else None
+        build_record = record.read()
+        build_info = build_record or record.from_source()
+        differences = record.differences(build_record) if build_record and args.verify else None
     except (OSError, ValueError) as error:
         raise CommandError(str(error)) from None
-    if args.verify and built is None:
+    if args.verify and build_record is None:
         raise CommandError("there is no build record; in a clone, run: git status")
-    facts = {
+    result = {
         "version": version("smart-gateway"),
-        "commit": shown.commit or None,
-        "source": shown.digest,
-        "tools": shown.tools,
+        "commit": build_info.commit or None,
+        "source": build_info.digest,
+        "tools": build_info.tools,
         "python": platform.python_version(),
         "compiled": native.active(),
         "differences": differences,
     }
-    tools = ", ".join(f"{name} {number}" for name, number in shown.tools.items())
+    tools = ", ".join(f"{name} {tool_version}" for name, tool_version in build_info.tools.items())
     compiled = "compiled" if native.active() else "not compiled"
     lines = [
-        f"smartgw {facts['version']}",
-        f"commit  {shown.commit or 'unknown'}",
-        f"source  {shown.digest}",
+        f"smartgw {result['version']}",
+        f"commit  {build_info.commit or 'unknown'}",
+        f"source  {build_info.digest}",
         f"build   {tools or 'none (running from source)'}",
-        f"python  {facts['python']} on {platform.machine()}, data path {compiled}",
-        *(f"{how:<7} {name}" for name, how in (differences or {}).items()),
+        f"python  {result['python']} on {platform.machine()}, data path {compiled}",
+        *(f"{change:<7} {name}" for name, change in (differences or {}).items()),
     ]
     if differences == {}:
-        lines.append(f"all {len(shown.sources) + len(shown.compiled)} files match the build record")
-    print_result(args, facts, "\n".join(lines))
+        lines.append(f"all {len(build_info.sources) + len(build_info.compiled)} files match the build record")
+    print_result(args, result, "\n".join(lines))
     if differences:
         raise CommandError("the installed files differ from the build record; reinstall the wheel")
     return 0

@@ -6,7 +6,7 @@ import socket
 
 from smartgw.cli.errors import CommandError
 from smartgw.cli.parser import Command, argument
-from smartgw.cli.process import log_to_stderr, open_many_files, quiet_loop
+from smartgw.cli.process import log_to_stderr, raise_open_file_limit, rate_limit_loop_errors
 
 LISTENERS = {
     "http": "HTTP listener",
@@ -21,25 +21,25 @@ def run(args: argparse.Namespace) -> int:
     import uvloop
 
     from smartgw.base.os.parent import exit_with_parent
-    from smartgw.proxy.worker.main import Worker, inherited
+    from smartgw.proxy.worker.main import Worker, inherit_socket
 
     if not exit_with_parent(args.parent):
         raise CommandError(
             "the parent process has exited; workers must be started by `smartgw serve`"
         )
     log_to_stderr("info", as_json=args.json)
-    open_many_files()
+    raise_open_file_limit()
     try:
-        end = socket.socket(fileno=args.channel)
-        listeners = [inherited(name, fd) for name in LISTENERS for fd in getattr(args, name)]
+        channel = socket.socket(fileno=args.channel)
+        listeners = [inherit_socket(name, fd) for name in LISTENERS for fd in getattr(args, name)]
     except OSError as error:
         raise CommandError(f"cannot use an inherited file descriptor: {error.strerror}") from None
 
-    async def work() -> None:
-        quiet_loop(logging.getLogger("smartgw"))
-        await Worker(listeners).run(end)
+    async def run_worker() -> None:
+        rate_limit_loop_errors(logging.getLogger("smartgw"))
+        await Worker(listeners).run(channel)
 
-    uvloop.run(work())
+    uvloop.run(run_worker())
     return 0
 
 

@@ -21,15 +21,15 @@ if TYPE_CHECKING:
     from smartgw.control.health.nats_monitor import NatsMonitor
     from smartgw.control.health.status import GatewayHealth
     from smartgw.control.readiness import ReadinessTracker
-    from smartgw.control.sync.acks import Acknowledgements
-    from smartgw.control.sync.applier import Acceptance
+    from smartgw.control.sync.acks import AckTracker
+    from smartgw.control.sync.applier import ChangeApplier
     from smartgw.control.workers.data_plane import DataPlane
     from smartgw.proxy.worker.drain import DrainController
     from smartgw.routing.clusters.view import ClusterView
-    from smartgw.state.desired import Desired
-    from smartgw.state.service import FollowedState
-    from smartgw.state.store import Store
-    from smartgw_hosts.bus.client import Bus
+    from smartgw.state.desired import ConfigState
+    from smartgw.state.service import SyncedState
+    from smartgw.state.store import JetStreamStore
+    from smartgw_hosts.bus.client import NatsClient
 
 F = TypeVar("F", bound="Feature")
 
@@ -65,24 +65,24 @@ class Context:
     audit: Audit
     credentials: Credentials
     nats: NatsMonitor
-    bus: Bus
+    nats_client: NatsClient
     """The NATS connection on which hosts announce themselves. See `connect` for others."""
-    shared: FollowedState | None = None
+    shared: SyncedState | None = None
     """The source of the shared state. A feature's constructor may provide one if it is None."""
-    durable: Store | None = None
+    store: JetStreamStore | None = None
     """The store for writing the shared state, or None if this gateway cannot write."""
-    acceptance: Acceptance
+    applier: ChangeApplier
     """Applies the shared state and acknowledges changes."""
     view: ClusterView
     """The current list of clusters."""
     readiness: ReadinessTracker
     handover: Handover
-    leaving: DrainController
+    drain: DrainController
     health: GatewayHealth
     monitor: HealthMonitor
     heartbeat: Heartbeat
     """Exchanges reports and queries with the other gateways."""
-    acks: Acknowledgements
+    acks: AckTracker
     changes: ChangeLog
     """The recent changes of all gateways, and the events of this gateway."""
     apps: AppLookup
@@ -101,16 +101,16 @@ class Context:
             self._instances[cls] = cls(self)
         return cast("F", self._instances[cls])
 
-    def connect(self, purpose: str, on_state: Callable[[bool], None]) -> Bus:
+    def connect(self, purpose: str, on_state: Callable[[bool], None]) -> NatsClient:
         """Return a new NATS connection, which the caller starts and stops.
 
         Args:
             purpose: appears in the connection's name.
             on_state: called with True after a connect and with False after a disconnect.
         """
-        return self.nats.connection(purpose, lambda: self.data_plane.local.write_out(), on_state)
+        return self.nats.connection(purpose, lambda: self.data_plane.local.flush_writes(), on_state)
 
     @property
-    def desired(self) -> Desired | None:
+    def state(self) -> ConfigState | None:
         """The latest shared state, including changes that this gateway has rejected."""
-        return None if self.shared is None else self.shared.source.desired
+        return None if self.shared is None else self.shared.source.state

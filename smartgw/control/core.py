@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 from functools import partial
 
-from smartgw.base.identity import identity_of, own_identity
+from smartgw.base.identity import load_cluster_identity, load_gateway_identity
 from smartgw.base.os.listeners import Listeners, refuse_clients
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import split_host_port
@@ -23,18 +23,18 @@ from smartgw.control.health.monitor import HealthMonitor
 from smartgw.control.health.nats_monitor import NatsMonitor
 from smartgw.control.health.status import GatewayHealth
 from smartgw.control.readiness import ReadinessTracker
-from smartgw.control.sync.acks import Acknowledgements
-from smartgw.control.sync.applier import Acceptance
+from smartgw.control.sync.acks import AckTracker
+from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.workers.data_plane import create_data_plane
 from smartgw.control.workers.embedded_valkey import CounterStore
-from smartgw.control.workers.reload import Reloads
+from smartgw.control.workers.reload import ReloadStatus
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints
 from smartgw.proxy.worker.drain import DrainController, DrainStep
-from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.service import SharedState, reserved
+from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.service import SharedState, reserved_names
 
-_REFUSE_AFTER = 0.5
+_REFUSE_DELAY_SECONDS = 0.5
 _log = logging.getLogger("smartgw.app")
 
 
@@ -61,45 +61,45 @@ class Core(Context):
         self.started_at = time.time()
         self._as_json = as_json
         self.changes = ChangeLog()
-        self._refusing: asyncio.TimerHandle | None = None
+        self._refuse_timer: asyncio.TimerHandle | None = None
         self._has_plane = False
-        self.reloads = Reloads(self.started_at)
-        self.counting = CounterStore(settings)
-        self.leaving = DrainController(settings.processes, self._drain_step, self._connections)
-        self.credentials = Credentials(settings.auth, Operator(), partial(own_identity, settings))
+        self.reloads = ReloadStatus(self.started_at)
+        self.counter_store = CounterStore(settings)
+        self.drain = DrainController(settings.processes, self._drain_step, self._connections)
+        self.credentials = Credentials(settings.auth, Operator(), partial(load_gateway_identity, settings))
         self.audit = Audit(
-            settings.log.audit, settings.gateway, settings.cluster, on_change=self.changes.note
+            settings.log.audit, settings.gateway, settings.cluster, on_change=self.changes.record
         )
-        self.acceptance = Acceptance(self, self._apply, self.audit.event)
+        self.applier = ChangeApplier(self, self._apply, self.audit.event)
         self.readiness = ReadinessTracker(self)
         self.nats = NatsMonitor(settings)
-        self.bus = self.connect("discovery", self.readiness.on_bus)
+        self.nats_client = self.connect("discovery", self.readiness.on_nats_state)
         if settings.state.bucket and not settings.state.sources:
             self.shared = SharedState(
                 settings,
-                make_bus=partial(self.connect, "state"),
-                on_change=self.acceptance.follow,
+                create_nats=partial(self.connect, "state"),
+                on_change=self.applier.apply,
                 on_loaded=self.readiness.update,
             )
-            self.durable = self.shared.store
+            self.store = self.shared.store
         self.heartbeat = Heartbeat(
             settings,
-            identity=identity_of(settings),
-            make_bus=None if self.durable is None else partial(self.connect, "reports"),
+            identity=load_cluster_identity(settings),
+            make_client=None if self.store is None else partial(self.connect, "reports"),
             changes=self.changes,
             view=lambda: self.view,
-            revision=lambda: None if self.desired is None else self.desired.revision,
+            revision=lambda: None if self.state is None else self.state.revision,
         )
-        self.acks = Acknowledgements(self)
+        self.acks = AckTracker(self)
         self.monitor = HealthMonitor(self)
-        self.health = GatewayHealth(self, self.counting, self.reloads)
+        self.health = GatewayHealth(self, self.counter_store, self.reloads)
         self.api = Api(self)
         self.api_listeners = ApiListeners(
             self.api,
             self.credentials.operator,
             host=split_host_port(settings.listen.internal)[0],
             state=settings.state.dir,
-            waits=settings.timeouts,
+            timeouts=settings.timeouts,
         )
         self.handover = Handover(self, self.api_listeners)
         self.features = [self.feature(cls) for cls in classes]
@@ -112,13 +112,13 @@ class Core(Context):
             reporting: Whether to send reports to other gateways. Both processes in a handover have
                 the same name, so only the serving process reports.
         """
-        await self.counting.start()
-        settings = self.counting.told(self.settings)
-        own = own_endpoints(listener.socket for listener in self.listeners.all)
+        await self.counter_store.start()
+        settings = self.counter_store.worker_settings(self.settings)
+        endpoints = own_endpoints(listener.socket for listener in self.listeners.all)
         self.credentials.start()
         api = await self._open_public_api()
         process = ProcessConfig(
-            modules=tuple(one.data for one in self.features if one.data), own=own
+            modules=tuple(feature.data for feature in self.features if feature.data), own=endpoints
         )
         plane = self.data_plane = create_data_plane(
             settings, self.listeners.public, process, api, as_json=self._as_json
@@ -131,12 +131,12 @@ class Core(Context):
     async def restore_state(self) -> None:
         """Apply the shared state that is cached on disk."""
         if self.shared is not None:
-            self.acceptance.start(await self.shared.load())
+            self.applier.start(await self.shared.load())
 
     async def start(self) -> None:
         """Connect to NATS in the background, and start the workers and the health monitor."""
-        await self.bus.start()
-        self.nats.start(self.bus, self.durable)
+        await self.nats_client.start()
+        self.nats.start(self.nats_client, self.store)
         await self.heartbeat.start()
         if self.shared is not None:
             await self.shared.start()
@@ -146,26 +146,26 @@ class Core(Context):
 
     async def configure(self, settings: Settings) -> None:
         """Apply new settings to the control plane."""
-        if self.durable is not None:
-            self.durable.reserved = reserved(settings)
+        if self.store is not None:
+            self.store.reserved = reserved_names(settings)
         self.settings = settings
         logging.getLogger().setLevel(settings.log.level.upper())
-        self.leaving.configure(settings.processes)
+        self.drain.configure(settings.processes)
         await self.credentials.configure(settings.auth)
         self.api_listeners.configure(settings.timeouts)
 
     async def reload_planes(self) -> None:
         """Apply the current settings to the data planes, and retry rejected changes."""
         api = await self._open_public_api()
-        self.data_plane.reload(self.counting.told(self.settings), api)
-        self.acceptance.retry()
+        self.data_plane.reload(self.counter_store.worker_settings(self.settings), api)
+        self.applier.retry()
 
     async def stop_serving(self) -> None:
         """Send the last report to the other gateways, and stop the workers."""
-        await self.acceptance.stop()
+        await self.applier.stop()
         self.readiness.stop()
-        if self._refusing is not None:
-            self._refusing.cancel()
+        if self._refuse_timer is not None:
+            self._refuse_timer.cancel()
         await self.monitor.stop()
         await self.heartbeat.stop()
         await self.handover.close()
@@ -177,10 +177,10 @@ class Core(Context):
         """Stop the remaining services. The API stops last, to report the status until the end."""
         if self.shared is not None:
             await self.shared.stop()
-        await self.bus.stop()
+        await self.nats_client.stop()
         if self._has_plane:
             await self.data_plane.local.stop()
-        await self.counting.stop()
+        await self.counter_store.stop()
         await self.api_listeners.close()
         await self.credentials.stop()
         self.audit.close()
@@ -188,13 +188,13 @@ class Core(Context):
 
     async def settle(self) -> None:
         """Wait until the latest state is applied in all processes and persisted to disk."""
-        await self.data_plane.in_force()
+        await self.data_plane.wait_applied()
         for feature in self.features:
             await feature.wait_applied()
         if self.shared is not None:
-            await self.shared.on_disk()
+            await self.shared.wait_until_saved()
 
-    def _apply(self, state: Desired, changed: StateDifference) -> None:
+    def _apply(self, state: ConfigState, changed: StateDiff) -> None:
         for feature in self.features:
             feature.apply(state, changed)
 
@@ -205,18 +205,18 @@ class Core(Context):
         return await self.api_listeners.open_public(control=self.settings.auth.control_on_hostnames)
 
     async def _drain_step(self, step: DrainStep) -> None:
-        if self._refusing is not None:
-            self._refusing.cancel()
-            self._refusing = None
-        _log.info("%s", step.told)
-        if self.leaving.final:
-            self.acceptance.leave()
-        await self.data_plane.order(step)
-        if step is DrainStep.STOP and not self.leaving.final:
+        if self._refuse_timer is not None:
+            self._refuse_timer.cancel()
+            self._refuse_timer = None
+        _log.info("%s", step.description)
+        if self.drain.final:
+            self.applier.release_files()
+        await self.data_plane.run_drain_step(step)
+        if step is DrainStep.STOP and not self.drain.final:
             # Refuse clients once no worker polls the sockets anymore. Closing the sockets would
             # free the addresses, and undoing the drain might not get them back.
             loop = asyncio.get_running_loop()
-            self._refusing = loop.call_later(_REFUSE_AFTER, refuse_clients, self.listeners.public)
+            self._refuse_timer = loop.call_later(_REFUSE_DELAY_SECONDS, refuse_clients, self.listeners.public)
         elif step is DrainStep.RELEASE:
             for sock in self.listeners.public:
                 sock.close()

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from smartgw.base.telemetry.metrics import Family
-from smartgw.base.telemetry.problem import PartFault, ProblemType
+from smartgw.base.telemetry.problem import Finding, ProblemType
 from smartgw.control.context import Context
 from smartgw.control.health.problems import CORE_PROBLEMS
 from smartgw.state.kinds import Kind
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from smartgw.base.settings.core import Settings
-    from smartgw.control.api.operations import AccessGuard, Bound
-    from smartgw.control.handover import Taking
-    from smartgw.state.desired import Desired, StateDifference
+    from smartgw.control.api.operations import AccessGuard, BoundOperation
+    from smartgw.control.handover import Takeover
+    from smartgw.state.desired import ConfigState, StateDiff
 
 
 class Tag(NamedTuple):
@@ -74,7 +74,7 @@ class Feature:
 
     # ---- API ----
 
-    def routes(self) -> "Iterable[Bound]":
+    def routes(self) -> "Iterable[BoundOperation]":
         """Return the API operations. Called once, before `load`."""
         return ()
 
@@ -92,7 +92,7 @@ class Feature:
     def started(self) -> None:
         """Run once all workers have started."""
 
-    def apply(self, state: "Desired", changed: "StateDifference") -> None:
+    def apply(self, state: "ConfigState", changed: "StateDiff") -> None:
         """Apply a change of the shared state."""
 
     async def wait_applied(self) -> None:
@@ -109,11 +109,11 @@ class Feature:
 
     # ---- health ----
 
-    def faults(self) -> Iterable[PartFault]:
+    def findings(self) -> Iterable[Finding]:
         """Return the current findings. This must be cheap, because `/readyz` calls it too."""
         return ()
 
-    async def check(self, now: float) -> Sequence[PartFault]:
+    async def check(self, now: float) -> Sequence[Finding]:
         """Run once a second, and return findings that are slow to compute or need history.
 
         Args:
@@ -146,7 +146,7 @@ class Feature:
         """Return JSON fields for the next process, which finds them in `Takeover.state`."""
         return {}
 
-    async def take_over(self, taking: "Taking") -> None:
+    async def take_over(self, takeover: "Takeover") -> None:
         """Prepare to replace the previous process. Raise HandoverFailed to leave it running."""
 
     async def release_sockets(self) -> None:

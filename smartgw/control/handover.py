@@ -24,13 +24,13 @@ from smartgw.base.os.listeners import Listeners, ListeningSocket, acquire
 from smartgw.base.settings.core import Settings
 from smartgw.control.context import Context
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from smartgw.control.api.server import ApiListeners
 
 
-_HEAD = struct.Struct("!I")
+_LENGTH_PREFIX = struct.Struct("!I")
 _MAX_BYTES = 16 << 20
 _MAX_SOCKETS = 64
 _TIMEOUT = 5.0
@@ -48,7 +48,7 @@ class HandoverFailed(OSError):
     """The handover failed."""
 
 
-class Offer:
+class HandoverServer:
     """The old process's end of a handover, which offers `listeners` on the Unix socket `path`."""
 
     def __init__(self, path: str, listeners: Listeners, gateway: "Handover") -> None:
@@ -67,24 +67,24 @@ class Offer:
         gateway has exited and this process must keep running even without a handover socket.
         """
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        fresh = f"{self._path}.new"
+        temp_path = f"{self._path}.new"
         try:
-            Path(fresh).unlink(missing_ok=True)
+            Path(temp_path).unlink(missing_ok=True)
             mask = os.umask(0o177)
             try:
-                sock.bind(fresh)
+                sock.bind(temp_path)
             finally:
                 os.umask(mask)
             sock.listen(4)
             sock.setblocking(False)
-            self._inode = os.stat(fresh).st_ino
-            os.replace(fresh, self._path)
+            self._inode = os.stat(temp_path).st_ino
+            os.replace(temp_path, self._path)
         except OSError as error:
             sock.close()
-            what = f"processes.handover_socket: {error.strerror}"
+            message = f"processes.handover_socket: {error.strerror}"
             if needed:
-                raise OSError(error.errno, what, self._path) from None
-            _log.error("%s: %s; zero-downtime restarts are disabled", self._path, what)
+                raise OSError(error.errno, message, self._path) from None
+            _log.error("%s: %s; zero-downtime restarts are disabled", self._path, message)
             return
         self._socket = sock
         self._task = asyncio.create_task(self._accept(sock), name="handover")
@@ -94,7 +94,7 @@ class Offer:
         if self._task is not None and self._taken:
             # The new process is waiting for the locks on the state files.
             await asyncio.wait([self._task], timeout=_TIMEOUT)
-        await end(self._task)
+        await cancel_and_wait(self._task)
         self._withdraw()
 
     def _withdraw(self) -> None:
@@ -141,7 +141,7 @@ class Offer:
         loop = asyncio.get_running_loop()
         peer.setblocking(False)
         # A gateway that is shutting down has closed its public sockets. The new one binds those.
-        listeners = [one for one in self._listeners.all if one.socket.fileno() >= 0]
+        listeners = [item for item in self._listeners.all if item.socket.fileno() >= 0]
         body = json.dumps(
             {
                 "listeners": [[listener.name, listener.address] for listener in listeners],
@@ -150,13 +150,13 @@ class Offer:
             }
         ).encode()
         fds = [listener.socket.fileno() for listener in listeners]
-        socket.send_fds(peer, [_HEAD.pack(len(body))], fds)
+        socket.send_fds(peer, [_LENGTH_PREFIX.pack(len(body))], fds)
         async with asyncio.timeout(_TIMEOUT):
             await loop.sock_sendall(peer, body)
         _log.info("handover: the new process is starting")
         # No timeout is needed: the new process limits its own startup time, and its exit ends this
         # wait.
-        command = await _exactly(peer, len(_TAKE))
+        command = await _read_exactly(peer, len(_TAKE))
         if command == _SYNC:
             answer = self._gateway.on_sync(await _receive(peer))
             # If this process stalled, the new process has stopped waiting for the reply and sent
@@ -164,12 +164,12 @@ class Offer:
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(_TIMEOUT):
                     await loop.sock_sendall(peer, _frame(answer))
-            command = await _exactly(peer, len(_TAKE))
+            command = await _read_exactly(peer, len(_TAKE))
         if command != _TAKE:
             raise ConnectionAbortedError("it exited before it started serving")
 
 
-class Taking:
+class Takeover:
     """The new process's end of a handover, which holds the received sockets."""
 
     def __init__(
@@ -205,7 +205,7 @@ class Taking:
         try:
             async with asyncio.timeout(_TIMEOUT):
                 await loop.sock_sendall(self._socket, _TAKE)
-                await _exactly(self._socket, len(_DONE))
+                await _read_exactly(self._socket, len(_DONE))
         except (OSError, TimeoutError) as error:
             _log.warning("handover: the old process did not respond: %s", error)
         self.close()
@@ -215,7 +215,7 @@ class Taking:
         self._socket.close()
 
 
-async def ask(path: str) -> Taking | None:
+async def request_handover(path: str) -> Takeover | None:
     """Request the sockets of the gateway at `path`. Return None if no gateway is running.
 
     Raises:
@@ -224,47 +224,47 @@ async def ask(path: str) -> Taking | None:
     for _ in range(_ATTEMPTS):
         # A gateway that exits or closes its handover socket drops any queued connections.
         with contextlib.suppress(ConnectionResetError):
-            return await _ask_once(path)
-    raise _failed(ConnectionResetError("it keeps closing the connection"), path)
+            return await _request_once(path)
+    raise _handover_error(ConnectionResetError("it keeps closing the connection"), path)
 
 
-async def _ask_once(path: str) -> Taking | None:
+async def _request_once(path: str) -> Takeover | None:
     loop = asyncio.get_running_loop()
-    with contextlib.ExitStack() as undo:
-        sock = undo.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+    with contextlib.ExitStack() as cleanup:
+        sock = cleanup.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         sock.setblocking(False)
         try:
             await loop.sock_connect(sock, path)
         except (FileNotFoundError, ConnectionRefusedError):
             return None
         except OSError as error:
-            raise _failed(error, path) from None
+            raise _handover_error(error, path) from None
         if not _same_user(sock):
             raise HandoverFailed(
                 0, "the gateway at processes.handover_socket runs as another user", path
             )
         try:
             async with asyncio.timeout(_TIMEOUT):
-                await _readable(sock)
-                head, fds, _, _ = socket.recv_fds(sock, _HEAD.size, _MAX_SOCKETS)
-                received = [undo.enter_context(one) for one in _adopted(fds)]
-                said = await _receive_body(sock, head)
+                await _wait_readable(sock)
+                head, fds, _, _ = socket.recv_fds(sock, _LENGTH_PREFIX.size, _MAX_SOCKETS)
+                received = [cleanup.enter_context(item) for item in _sockets_from_fds(fds)]
+                state = await _receive_body(sock, head)
             listeners = [
                 ListeningSocket(str(name), str(address), listening)
-                for (name, address), listening in zip(said["listeners"], received, strict=True)
+                for (name, address), listening in zip(state["listeners"], received, strict=True)
             ]
-            taking = Taking(sock, listeners, said)
+            takeover = Takeover(sock, listeners, state)
         except ConnectionResetError:
             raise
         except (OSError, ValueError, LookupError, TypeError) as error:
-            raise _failed(error, path) from None
-        undo.pop_all()
-        return taking
+            raise _handover_error(error, path) from None
+        cleanup.pop_all()
+        return takeover
 
 
 async def open_listeners(
     settings: Settings, activated: Sequence[ListeningSocket], addresses: Sequence[str]
-) -> tuple[Listeners, Taking | None]:
+) -> tuple[Listeners, Takeover | None]:
     """Get the listening sockets from the running gateway, or bind them. Raises OSError.
 
     Args:
@@ -274,13 +274,13 @@ async def open_listeners(
     path = settings.processes.handover_socket
     deadline = time.monotonic() + _BIND_SECONDS
     while True:
-        taking = None if path is None else await ask(path)
+        takeover = None if path is None else await request_handover(path)
         try:
-            handed = () if taking is None else taking.listeners
-            return acquire(settings, activated, handed, dns_addresses=addresses), taking
+            inherited = () if takeover is None else takeover.listeners
+            return acquire(settings, activated, inherited, dns_addresses=addresses), takeover
         except OSError as error:
-            if taking is not None:
-                taking.close()
+            if takeover is not None:
+                takeover.close()
                 raise
             may_retry = path is not None and not activated and time.monotonic() < deadline
             if error.errno != errno.EADDRINUSE or not may_retry:
@@ -299,26 +299,26 @@ class Handover:
         self.on_sync: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda request: {}
         self._context = context
         self._api_listeners = api_listeners
-        self._offer: Offer | None = None
+        self._offer: HandoverServer | None = None
 
-    async def take_over(self, taking: Taking) -> None:
+    async def take_over(self, takeover: Takeover) -> None:
         """Replace the running gateway once this process is able to serve its hosts."""
         context = self._context
-        await context.readiness.wait_for(taking.hosts)
+        await context.readiness.wait_for(takeover.hosts)
         # The previous process must not stop while one of our workers is being replaced.
-        await context.data_plane.there()
+        await context.data_plane.wait_started()
         for feature in context.features:
-            await feature.take_over(taking)
-        await context.data_plane.order(DrainStep.RESUME)
+            await feature.take_over(takeover)
+        await context.data_plane.run_drain_step(DrainStep.RESUME)
         await self._api_listeners.open_internal(context.listeners.internal.socket)
-        await taking.take()
+        await takeover.take()
         context.heartbeat.reporting = True
         context.heartbeat.report_now()
 
     def offer(self, *, needed: bool) -> None:
         """Listen for the next process, if handover is enabled. See `HandoverServer.open`."""
         if (path := self._context.settings.processes.handover_socket) is not None:
-            self._offer = Offer(path, self._context.listeners, self)
+            self._offer = HandoverServer(path, self._context.listeners, self)
             self._offer.open(needed=needed)
 
     async def close(self) -> None:
@@ -343,7 +343,7 @@ class Handover:
         """Stop accepting connections, because the next process has taken over."""
         context = self._context
         context.heartbeat.reporting = False
-        await context.leaving.begin(wait=False, final=True)
+        await context.drain.begin(wait=False, final=True)
         # This comes first, or load balancers would see "not ready" while a slow feature stops.
         await self._api_listeners.close_internal()
         for feature in context.features:
@@ -363,26 +363,26 @@ class Handover:
 
 def _frame(message: object) -> bytes:
     body = json.dumps(message).encode()
-    return _HEAD.pack(len(body)) + body
+    return _LENGTH_PREFIX.pack(len(body)) + body
 
 
 async def _receive(sock: socket.socket) -> Any:
-    return await _receive_body(sock, await _exactly(sock, _HEAD.size))
+    return await _receive_body(sock, await _read_exactly(sock, _LENGTH_PREFIX.size))
 
 
 async def _receive_body(sock: socket.socket, head: bytes) -> Any:
     """Read the JSON message whose length is in `head`. Raises OSError, ValueError."""
-    if len(head) == _HEAD.size:
-        size = _HEAD.unpack(head)[0]
+    if len(head) == _LENGTH_PREFIX.size:
+        size = _LENGTH_PREFIX.unpack(head)[0]
         if size > _MAX_BYTES:
             raise ValueError("the message is too long")
-        body = await _exactly(sock, size)
+        body = await _read_exactly(sock, size)
         if len(body) == size:
             return json.loads(body)
     raise ConnectionResetError("the other process closed the connection")
 
 
-def _adopted(fds: Sequence[int]) -> list[socket.socket]:
+def _sockets_from_fds(fds: Sequence[int]) -> list[socket.socket]:
     """Wrap descriptors in sockets. If any is invalid, close them all and raise OSError."""
     adopted: list[socket.socket] = []
     for fd in fds:
@@ -401,12 +401,12 @@ def _adopted(fds: Sequence[int]) -> list[socket.socket]:
     return adopted
 
 
-def _failed(error: Exception, path: str) -> HandoverFailed:
-    why = "it is stuck or busy with another handover" if isinstance(error, TimeoutError) else error
-    return HandoverFailed(0, f"the running gateway did not hand over: {why}", path)
+def _handover_error(error: Exception, path: str) -> HandoverFailed:
+    cause = "it is stuck or busy with another handover" if isinstance(error, TimeoutError) else error
+    return HandoverFailed(0, f"the running gateway did not hand over: {cause}", path)
 
 
-async def _readable(sock: socket.socket) -> None:
+async def _wait_readable(sock: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
     loop.add_reader(sock, ready.set)
@@ -416,12 +416,12 @@ async def _readable(sock: socket.socket) -> None:
         loop.remove_reader(sock)
 
 
-async def _exactly(sock: socket.socket, count: int) -> bytes:
+async def _read_exactly(sock: socket.socket, count: int) -> bytes:
     """Read `count` bytes, or fewer if the peer has closed the connection."""
     loop = asyncio.get_running_loop()
     data = b""
-    while len(data) < count and (part := await loop.sock_recv(sock, min(count - len(data), 65536))):
-        data += part
+    while len(data) < count and (chunk := await loop.sock_recv(sock, min(count - len(data), 65536))):
+        data += chunk
     return data
 
 

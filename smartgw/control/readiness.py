@@ -6,12 +6,12 @@ import time
 from collections.abc import Collection, Sequence
 from typing import Protocol
 
-from smartgw.base.readiness import FILL_SECONDS, FirstFill, Readiness, judge
-from smartgw.base.telemetry.problem import OF_THE_GATEWAY
+from smartgw.base.readiness import FILL_SECONDS, InitialTableWait, Readiness, evaluate_readiness
+from smartgw.base.telemetry.problem import GATEWAY_SUBJECTS
 from smartgw.control.context import Context
 from smartgw.control.health import history
 from smartgw.control.health.heartbeat import gateway_subject
-from smartgw.state.desired import StateDifference
+from smartgw.state.desired import StateDiff
 
 _SETTLE_MARGIN = 1.0
 _log = logging.getLogger("smartgw.app")
@@ -23,7 +23,7 @@ class HostSource(Protocol):
     def routed(self) -> Sequence[str]:
         """Return the ids of the announced hosts that are healthy."""
 
-    def serves(self) -> bool:
+    def can_serve(self) -> bool:
         """Return whether hosts cached before the restart can serve traffic without NATS."""
 
     def missing(self) -> Sequence[str]:
@@ -42,27 +42,27 @@ class ReadinessTracker:
     hosts: HostSource
 
     def __init__(self, context: Context) -> None:
-        self.listened = False
+        self.discovery_complete = False
         self._context = context
         self._apps: Collection[str] = ()
-        self._first_fill = FirstFill()
+        self._initial_wait = InitialTableWait()
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def complete(self) -> bool:
         """Whether all hosts and the shared state are known."""
         shared = self._context.shared
-        return self.listened and (shared is None or shared.loaded)
+        return self.discovery_complete and (shared is None or shared.loaded)
 
     def declare(self, apps: Collection[str]) -> None:
         """Set the apps that exist even if no host announces them."""
         self._apps = apps
         self._context.data_plane.declare(apps, self.complete)
 
-    def on_bus(self, connected: bool) -> None:
+    def on_nats_state(self, connected: bool) -> None:
         """Restart the heartbeat interval, because heartbeats sent during an outage are lost."""
         self.stop()
-        if connected and not self.listened:
+        if connected and not self.discovery_complete:
             delay = self._context.settings.discovery.heartbeat_interval + _SETTLE_MARGIN
             self._timer = asyncio.get_running_loop().call_later(delay, self._interval_ended)
 
@@ -72,7 +72,7 @@ class ReadinessTracker:
             self._timer.cancel()
 
     def _interval_ended(self) -> None:
-        self.listened = True
+        self.discovery_complete = True
         self.update()
 
     def update(self) -> None:
@@ -80,7 +80,7 @@ class ReadinessTracker:
         shared = self._context.shared
         if shared is not None and shared.known:
             # An empty state produces no change, but the data plane waits for an initial update.
-            self._context.acceptance.follow(shared.source.desired, StateDifference())
+            self._context.applier.apply(shared.source.state, StateDiff())
         self.declare(self._apps)
 
     def check(self) -> Readiness:
@@ -88,20 +88,20 @@ class ReadinessTracker:
         context = self._context
         workers = context.data_plane.slots
         subject = gateway_subject(context.settings.cluster, context.settings.gateway)
-        problems = history.judge(context.health.faults(), subject)
-        known = self.listened or self.hosts.serves()
+        problems = history.root_causes(context.health.findings(), subject)
+        known = self.discovery_complete or self.hosts.can_serve()
         pending = self._pending()
         if known and not pending:
-            pending = self._first_fill.missing(context.data_plane.filling, time.monotonic())
-        return judge(
-            phase=context.leaving.phase,
-            ending=context.leaving.final,
+            pending = self._initial_wait.missing(context.data_plane.filling, time.monotonic())
+        return evaluate_readiness(
+            phase=context.drain.phase,
+            ending=context.drain.final,
             known=known,
-            connected=context.bus.connected,
+            connected=context.nats_client.connected,
             serving=not workers or any(worker.serving.is_set() for worker in workers),
             without_table=self.hosts.missing(),
             undecided=pending,
-            problems=[one for one in problems if one.subject.kind in OF_THE_GATEWAY],
+            problems=[problem for problem in problems if problem.subject.kind in GATEWAY_SUBJECTS],
             state=None if context.shared is None else context.shared.summary(),
         )
 
@@ -138,7 +138,7 @@ class ReadinessTracker:
             await asyncio.sleep(0.05)
 
     def _has_hosts(self, hosts: Collection[str]) -> bool:
-        if not hosts and self.hosts.serves():
+        if not hosts and self.hosts.can_serve():
             return True
         return (
             self.complete

@@ -16,13 +16,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from smartgw.base.telemetry.traffic_counts import SideKey, TrafficCounts
-from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, count_usage, wrong_request
+from smartgw.base.telemetry.traffic_counts import VariantKey, TrafficCounts
+from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, count_usage, summarize_failure
 
 FLUSH_INTERVAL = 0.1
 # Limits per slice (lines, and bytes of request targets), so that formatting one slice blocks the
 # event loop for well under a millisecond.
-SLICE = 256
+SLICE_LINES = 256
 SLICE_BYTES = 65_536
 MAX_ENTRIES = 32_768
 MAX_PENDING_BYTES = 4 << 20
@@ -40,7 +40,7 @@ class _Writer(threading.Thread):
         self._path = path
         self._queue: queue.SimpleQueue[tuple[bytes, int] | None] = queue.SimpleQueue()
         self._fd = -1
-        self._torn = False
+        self._partial_line = False
         self._reopen = False
         self._is_pipe = False
         # Each counter is updated by a single thread, so reading needs no lock.
@@ -83,34 +83,34 @@ class _Writer(threading.Thread):
     def _write(self, data: bytes) -> int:
         """Write `data`, and return the number of bytes written."""
         try:
-            self._follow_file()
+            self._reopen_if_rotated()
         except OSError:
             return 0
         # If the previous write ended mid-line, start this batch on a new line.
-        lead = 1 if self._torn else 0
-        data = b"\n" + data if lead else data
+        prefix_length = 1 if self._partial_line else 0
+        data = b"\n" + data if prefix_length else data
         view = memoryview(data)
         done = 0
         try:
             while done < len(view):
                 try:
-                    done += os.write(self._fd, view[done : self._piece_end(data, done)])
+                    done += os.write(self._fd, view[done : self._chunk_end(data, done)])
                 except BlockingIOError:
-                    self._wait_for_room()
+                    self._wait_until_writable()
         except (OSError, ValueError):
             pass
-        written = max(0, done - lead)
+        written = max(0, done - prefix_length)
         if done:
-            self._torn = written > 0 and data[done - 1] != 0x0A
+            self._partial_line = written > 0 and data[done - 1] != 0x0A
         return written
 
-    def _wait_for_room(self) -> None:
+    def _wait_until_writable(self) -> None:
         # Use poll() because select() only supports file descriptors below 1,024.
-        room = select.poll()
-        room.register(self._fd, select.POLLOUT)
-        room.poll()
+        poller = select.poll()
+        poller.register(self._fd, select.POLLOUT)
+        poller.poll()
 
-    def _piece_end(self, data: bytes, start: int) -> int:
+    def _chunk_end(self, data: bytes, start: int) -> int:
         """Return the end of the next piece to write.
 
         Workers may share a pipe. There, only writes of up to PIPE_BUF bytes are atomic (pipe(7)).
@@ -118,7 +118,7 @@ class _Writer(threading.Thread):
         end = data.rfind(b"\n", start, start + select.PIPE_BUF) + 1 if self._is_pipe else 0
         return end or len(data)
 
-    def _follow_file(self) -> None:
+    def _reopen_if_rotated(self) -> None:
         if self._path is None:
             return
         if self._fd >= 0 and not self._reopen and self._is_current():
@@ -126,16 +126,16 @@ class _Writer(threading.Thread):
         self._reopen = False
         self._close()
         self.open()
-        self._torn = False
+        self._partial_line = False
 
     def _is_current(self) -> bool:
         try:
-            there = os.stat(self._path or "")
+            path_stat = os.stat(self._path or "")
         except OSError:
             return False
-        ours = os.fstat(self._fd)
-        return (there.st_dev, there.st_ino) == (ours.st_dev, ours.st_ino) or not stat.S_ISREG(
-            ours.st_mode
+        fd_stat = os.fstat(self._fd)
+        return (path_stat.st_dev, path_stat.st_ino) == (fd_stat.st_dev, fd_stat.st_ino) or not stat.S_ISREG(
+            fd_stat.st_mode
         )
 
     def _close(self) -> None:
@@ -163,7 +163,7 @@ class AccessLog:
     ) -> None:
         self._entries: deque[Entry] = deque()
         self._traffic = TrafficCounts()
-        self._wrong: dict[str, deque[Entry]] = {}
+        self._failed_requests: dict[str, deque[Entry]] = {}
         self.append = self._entries.append
         self._formatter = Formatter()
         self._max_entries = max_entries
@@ -206,18 +206,18 @@ class AccessLog:
             self._writer.finish()
             await asyncio.to_thread(self._writer.join, timeout)
 
-    def count_side(self, key: SideKey, wrong: bool) -> None:
+    def count_variant(self, key: VariantKey, failed: bool) -> None:
         """Count a request for an app that is in a rollout."""
-        self._traffic.side(key, 1, int(wrong))
+        self._traffic.count_variant(key, 1, int(failed))
 
     def take_traffic(self) -> TrafficCounts:
         """Return the counts since the last call."""
-        taken, self._traffic = self._traffic, TrafficCounts()
-        wrong, self._wrong = self._wrong, {}
-        taken.wrong.extend(
-            wrong_request(kind, entry) for kind, entries in wrong.items() for entry in entries
+        counts, self._traffic = self._traffic, TrafficCounts()
+        failed_requests, self._failed_requests = self._failed_requests, {}
+        counts.failed_requests.extend(
+            summarize_failure(kind, entry) for kind, entries in failed_requests.items() for entry in entries
         )
-        return taken
+        return counts
 
     def _schedule(self, loop: asyncio.AbstractEventLoop, delay: float) -> None:
         self._timer = loop.call_later(delay, self._tick, loop)
@@ -235,14 +235,14 @@ class AccessLog:
             self._dropped += 1
         batch: list[Entry] = []
         size = 0
-        while entries and len(batch) < SLICE and size < SLICE_BYTES:
+        while entries and len(batch) < SLICE_LINES and size < SLICE_BYTES:
             entry = entries.popleft()
             batch.append(entry)
             size += len(entry[TARGET])
-        full = len(batch) == SLICE or size >= SLICE_BYTES
+        full = len(batch) == SLICE_LINES or size >= SLICE_BYTES
         if not batch:
             return False
-        count(batch, self._traffic, self._wrong)
+        count(batch, self._traffic, self._failed_requests)
         if self._writer is None:
             return full
         if self._writer.queued_bytes - self._writer.done_bytes > self._max_pending:

@@ -9,26 +9,26 @@ from typing import cast
 from smartgw.base.hostnames import canonical_label
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Reveal, Secret
 from smartgw.base.settings.trusted_headers import FROM_PROXIES
-from smartgw.base.vault import Vault, reveal
+from smartgw.base.vault import Encryptor, reveal
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import read_plugin
-from smartgw.routing.rules.document import Rules, RulesFault, RulesRefused
-from smartgw.routing.rules.form import RulesForm
+from smartgw.routing.rules.document import Rules, RulesViolation, RulesRefused
+from smartgw.routing.rules.form import FieldReader
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.reader import Readers, read_plugins, read_rules
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.transport import headers
-from smartgw_hosts.http.heads import HOST, KEPT, MARK, PASS
+from smartgw_hosts.http.heads import HOST, CAPTURED_AND_FORWARDED, MARK, PASS
 from smartgw_hosts.protocol.strict_json import parse_object
 
 _NAMES = headers.request_names(FROM_PROXIES)
 _log = logging.getLogger(__name__)
 
 
-def _passes(name: bytes) -> bool:
+def _is_forwarded_header(name: bytes) -> bool:
     kind = _NAMES[name]
-    return kind in (PASS, MARK, HOST) or kind >= KEPT
+    return kind in (PASS, MARK, HOST) or kind >= CAPTURED_AND_FORWARDED
 
 
 def read(value: object, secrets: Reveal | None = None, *, strict: bool = True) -> Rules:
@@ -38,33 +38,33 @@ def read(value: object, secrets: Reveal | None = None, *, strict: bool = True) -
     adds write-time validation.
     """
     plugin = partial(read_plugin, reveal=secrets, strict=strict)
-    return read_rules(value, Readers(plugin, _passes, canonical_label, strict))
+    return read_rules(value, Readers(plugin, _is_forwarded_header, canonical_label, strict))
 
 
 def read_platform(
     value: object, secrets: Reveal | None = None, *, strict: bool = True
 ) -> tuple[PluginEntry, ...]:
     """Parse the platform-wide plugins. Raises RulesRefused listing every error."""
-    faults: list[RulesFault] = []
-    form = RulesForm(value, "", faults)
-    plugins = read_plugins(form, partial(read_plugin, reveal=secrets, strict=strict))
-    form.end()
-    if faults:
-        raise RulesRefused(*faults)
+    errors: list[RulesViolation] = []
+    reader = FieldReader(value, "", errors)
+    plugins = read_plugins(reader, partial(read_plugin, reveal=secrets, strict=strict))
+    reader.end()
+    if errors:
+        raise RulesRefused(*errors)
     for plugin in plugins:
-        cast("Plugin", plugin).of_platform = True
+        cast("Plugin", plugin).is_platform = True
     return plugins
 
 
-def _revealer(vault: Vault | None, secrets: Sequence[Secret]) -> Reveal:
+def _secret_resolver(encryptor: Encryptor | None, secrets: Sequence[Secret]) -> Reveal:
     """Return a function that decrypts a document's secrets, up to `MAX_REVEALED_BYTES`."""
     values: dict[str, str] = {}
     total = 0
 
-    def value_of(name: str) -> str:
+    def resolve(name: str) -> str:
         nonlocal total
         if name not in values:
-            values[name] = reveal(vault, secrets, name)
+            values[name] = reveal(encryptor, secrets, name)
         total += len(values[name].encode())
         if total > MAX_REVEALED_BYTES:
             raise LookupError(
@@ -73,15 +73,15 @@ def _revealer(vault: Vault | None, secrets: Sequence[Secret]) -> Reveal:
             )
         return values[name]
 
-    return value_of
+    return resolve
 
 
-def ruled(update: AppUpdate, vault: Vault | None = None) -> AppUpdate:
+def with_compiled_rules(update: AppUpdate, encryptor: Encryptor | None = None) -> AppUpdate:
     """Return the app update with its rules compiled into its policy."""
     if update.rules is None:
         return update
     try:
-        rules = read(parse_object(update.rules), _revealer(vault, update.secrets), strict=False)
+        rules = read(parse_object(update.rules), _secret_resolver(encryptor, update.secrets), strict=False)
         table = RouteTable(update.app_id, rules)
     except Exception as error:
         # The rules come from another version or triggered a bug. Either way, other apps must not be
@@ -91,12 +91,12 @@ def ruled(update: AppUpdate, vault: Vault | None = None) -> AppUpdate:
     return replace(update, policy=replace(update.policy, rules=table), rules=None)
 
 
-def platform_plugins(update: PlatformUpdate, vault: Vault | None) -> tuple[PluginEntry, ...] | None:
+def platform_plugins(update: PlatformUpdate, encryptor: Encryptor | None) -> tuple[PluginEntry, ...] | None:
     """Return the stored platform-wide plugins, or None if they cannot be parsed."""
     if update.rules is None:
         return ()
     try:
-        secrets = _revealer(vault, update.secrets)
+        secrets = _secret_resolver(encryptor, update.secrets)
         return read_platform(parse_object(update.rules), secrets, strict=False)
     except Exception as error:
         _log.error("failed to load the platform-wide plugins: %r", error)

@@ -5,15 +5,15 @@ from typing import Final
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport.headers import with_lines
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.http.syntax import name_as_read
+from smartgw_hosts.http.syntax import normalize_header_name
 
 _PREFIX: Final = b"/proxy/"
-_TENANT: Final = b"x-tenant-id"
-_APP: Final = b"x-gateway-id"
+_TENANT_HEADER: Final = b"x-tenant-id"
+_APP_HEADER: Final = b"x-gateway-id"
 
 
-def scoped(
-    request: RequestHead, named: VirtualHost | None, snapshot: Snapshot
+def resolve_edge_request(
+    request: RequestHead, hostname_vhost: VirtualHost | None, snapshot: Snapshot
 ) -> tuple[VirtualHost, RequestHead] | None:
     """Return the virtual host and the request without the edge prefix and headers.
 
@@ -21,19 +21,19 @@ def scoped(
     """
     if not request.target.startswith(_PREFIX):
         return None
-    told: dict[bytes, list[str]] = {_TENANT: [], _APP: []}
+    scope_headers: dict[bytes, list[str]] = {_TENANT_HEADER: [], _APP_HEADER: []}
     lines = []
     for line in request.lines:
         name, _, value = line.partition(b":")
-        values = told.get(name_as_read(name))
+        values = scope_headers.get(normalize_header_name(name))
         if values is None:
             lines.append(line)
         else:
             values.append(value.strip(b" \t").decode(errors="surrogateescape"))
-    if len(told[_TENANT]) > 1 or len(told[_APP]) > 1:
+    if len(scope_headers[_TENANT_HEADER]) > 1 or len(scope_headers[_APP_HEADER]) > 1:
         return None
-    tenant, app_id = (next(iter(values), "") for values in told.values())
-    vhost = _find(tenant, app_id, named, snapshot)
+    tenant, app_id = (next(iter(values), "") for values in scope_headers.values())
+    vhost = _find_vhost(tenant, app_id, hostname_vhost, snapshot)
     if vhost is None:
         return None
     request = with_lines(request, lines)
@@ -41,16 +41,16 @@ def scoped(
     return vhost, request
 
 
-def _find(
-    tenant: str, app_id: str, named: VirtualHost | None, snapshot: Snapshot
+def _find_vhost(
+    tenant: str, app_id: str, hostname_vhost: VirtualHost | None, snapshot: Snapshot
 ) -> VirtualHost | None:
     if not tenant:
-        if named is None or not app_id:
-            return named
-        tenant = named.tenant
+        if hostname_vhost is None or not app_id:
+            return hostname_vhost
+        tenant = hostname_vhost.tenant
     elif not app_id:
-        if named is not None and named.tenant == tenant:
-            return named
+        if hostname_vhost is not None and hostname_vhost.tenant == tenant:
+            return hostname_vhost
         app_id = snapshot.tenants.get(tenant) or ""
     vhost = snapshot.public_app(app_id)
     return vhost if vhost is not None and vhost.tenant == tenant else None

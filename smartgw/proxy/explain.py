@@ -10,15 +10,15 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Any, Final
 
-from smartgw.base.errors import REFUSED_MESSAGE, Reason
+from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.proxy import upstreams
 from smartgw.proxy.hooks import Recorder
-from smartgw.proxy.limits.filter import UNLIMITED
-from smartgw.proxy.load_balancer import fails
+from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
+from smartgw.proxy.load_balancer import is_failing
 from smartgw.proxy.proxy import Proxy
-from smartgw.proxy.sticky import reason_of
+from smartgw.proxy.sticky import explain_affinity
 from smartgw.routing import cors
-from smartgw.routing.clusters.failover import NextAction, Outcome, Place, RetryPlan, owner_elsewhere
+from smartgw.routing.clusters.failover import NextAction, Outcome, AttemptTarget, RetryPlan, owner_elsewhere
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text
 from smartgw.routing.rules.routed import DeployedCall, Routed
@@ -33,11 +33,11 @@ MAX_ROUTES: Final = 20
 
 MAX_HOSTS: Final = 50
 """Maximum number of hosts in an explanation."""
-_FULL: Final = "all tunnels are at their concurrent request limit"
+_TUNNELS_FULL: Final = "all tunnels are at their concurrent request limit"
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class ExplainRequest:
     """A hypothetical request to explain.
 
     `origin` is empty for non-browser requests, and an OPTIONS request with an origin is a
@@ -61,35 +61,35 @@ class Explanation:
         now: the monotonic time of the hypothetical request.
     """
 
-    def __init__(self, proxy: Proxy, question: Question, now: float) -> None:
+    def __init__(self, proxy: Proxy, query: ExplainRequest, now: float) -> None:
         self._proxy = proxy
         self._filters = proxy.filters
-        self._question = question
+        self._query = query
         self._now = now
         self._recorder = Recorder()
-        self._found = self._recorder.result
+        self._result = self._recorder.result
 
-    async def make(self, client: Downstream, bounds: Bounds, seconds: float) -> dict[str, Any]:
+    async def build(self, client: Downstream, bounds: Bounds, timeout: float) -> dict[str, Any]:
         """Return the explanation as JSON values.
 
         Args:
             client: the connection that the request would arrive on.
             bounds: the limits of a request head.
-            seconds: the timeout of the response head.
+            timeout: the timeout of the response head.
         """
         try:
-            request = parse_request(self._head(), self._proxy.request_names, bounds)
-        except MessageRefused as refused:
-            self._recorder.refuse("read", REFUSED_MESSAGE[refused.status], refused.reason)
-            return self._found
+            request = parse_request(self._request_head(), self._proxy.request_names, bounds)
+        except MessageRefused as error:
+            self._recorder.refuse("read", PARSE_ERROR_REASONS[error.status], error.reason)
+            return self._result
         # Verifying a forward token would count it.
-        request.noted = {k: v for k, v in request.noted.items() if k != headers.FORWARD}
-        exchange = Exchange(client, request, self._now, seconds)
+        request.captured = {k: v for k, v in request.captured.items() if k != headers.FORWARD}
+        exchange = Exchange(client, request, self._now, timeout)
         if self._passes_filters(exchange):
             self._route(exchange)
         for lookup in self._recorder.deferred:
             await lookup()
-        return self._found
+        return self._result
 
     def _passes_filters(self, exchange: Exchange) -> bool:
         """Record each entry of the filter table. Return whether the request would be routed."""
@@ -110,16 +110,16 @@ class Explanation:
                 return False
         return True
 
-    def _head(self) -> bytes:
+    def _request_head(self) -> bytes:
         """Build the request head with only the headers that affect routing."""
-        asked = self._question
-        lines = [f"{asked.method} {asked.target} HTTP/1.1", f"Host: {asked.host}"]
-        if asked.origin:
-            lines.append(f"Origin: {asked.origin}")
-            if asked.method == "OPTIONS":
+        query = self._query
+        lines = [f"{query.method} {query.target} HTTP/1.1", f"Host: {query.host}"]
+        if query.origin:
+            lines.append(f"Origin: {query.origin}")
+            if query.method == "OPTIONS":
                 lines.append("Access-Control-Request-Method: GET")
-        if asked.header:
-            lines.append(asked.header)
+        if query.header:
+            lines.append(query.header)
         return "\r\n".join(lines).encode()
 
     # ---- the built-in filters: each method returns whether the request continues ----
@@ -132,7 +132,7 @@ class Explanation:
 
     def _match(self, exchange: Exchange) -> bool:
         result = self._filters.match(exchange)
-        for rollout_id, _, new in () if exchange.side is None else exchange.side.keys:
+        for rollout_id, _, new in () if exchange.variant is None else exchange.variant.keys:
             rules = "new" if new else "old"
             self._recorder.step(
                 "match", f"this caller gets the {rules} rules in rollout {rollout_id}"
@@ -146,7 +146,7 @@ class Explanation:
         if exchange.vhost is self._proxy.router.own_vhost:
             self._recorder.step("match", "handled by the gateway's API")
             if self._within_limit(exchange):
-                self._found["outcome"] = "api"
+                self._result["outcome"] = "api"
             return False
         self._describe_app(exchange.vhost)
         return True
@@ -158,7 +158,7 @@ class Explanation:
     def _secure(self, exchange: Exchange) -> bool:
         # The redirect is reported for the URL, although a preflight itself is not redirected.
         preflight, exchange.preflight = exchange.preflight, None
-        if self._filters.secure(exchange) is not None:
+        if self._filters.redirect_to_https(exchange) is not None:
             self._recorder.step(
                 "secure", f"plain HTTP requests are redirected to {exchange.detail}"
             )
@@ -171,13 +171,13 @@ class Explanation:
         self._recorder.step(
             "preflight", "answered by the gateway, even if no host is up; not rate limited"
         )
-        self._found.update(status=204, outcome="preflight")
+        self._result.update(status=204, outcome="preflight")
         self._within_limit(exchange, enforced=False)
         return False
 
     def _admit(self, exchange: Exchange) -> bool:
         assert exchange.vhost is not None
-        reason = self._filters.bars(
+        reason = self._filters.admission_refusal(
             exchange.vhost, exchange.tenant, self._proxy.counters.requests_in_flight
         )
         if reason is None:
@@ -188,7 +188,7 @@ class Explanation:
 
     def _choose(self, exchange: Exchange) -> bool:
         assert exchange.vhost is not None
-        reason = self._filters.choose(exchange)
+        reason = self._filters.match_route(exchange)
         if reason is not None:
             self._recorder.refuse("route", reason, exchange.detail)
         if reason in (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED):
@@ -197,27 +197,27 @@ class Explanation:
 
     def _authenticate(self, exchange: Exchange) -> bool:
         assert exchange.vhost is not None
-        refusal = self._filters.callers.foresee(exchange, self._question.key)
+        refusal = self._filters.callers.predict_refusal(exchange, self._query.key)
         if refusal is not None:
             self._recorder.refuse("callers", refusal.reason, refusal.detail)
-        elif exchange.vhost.policy.terms is not None:
+        elif exchange.vhost.policy.access is not None:
             self._recorder.step("callers", f"{exchange.caller} is allowed to call the app")
         return refusal is None
 
     def _refuse_unmatched(self, exchange: Exchange, reason: Reason) -> None:
         """Record an early refusal. The rate limit takes precedence, as in `Proxy._stop`."""
-        if self._within_limit(exchange, enforced=reason not in UNLIMITED):
-            inner = self._proxy.router.snapshot.lookup_inside(exchange.hostname)
-            internal = reason is Reason.UNKNOWN_HOST and inner is not None
+        if self._within_limit(exchange, enforced=reason not in RATE_LIMIT_EXEMPT_REASONS):
+            private_vhost = self._proxy.router.snapshot.lookup_internal(exchange.hostname)
+            internal = reason is Reason.UNKNOWN_HOST and private_vhost is not None
             detail = "the app is internal and is only served on listen.private" if internal else ""
             self._recorder.refuse("match", reason, detail)
 
     def _within_limit(self, exchange: Exchange, *, enforced: bool = True) -> bool:
         """Record the caller's rate limit. Return False if it refuses the request."""
         limits = self._proxy.limits
-        limit, used, seconds = limits.look(exchange.vhost, exchange.client)
+        limit, used, seconds = limits.peek(exchange.vhost, exchange.client)
         seconds = round(seconds, 3)
-        self._found["limit"] = {
+        self._result["limit"] = {
             "client": exchange.client,
             "limit": limit,
             "used": used,
@@ -230,13 +230,13 @@ class Explanation:
             return True
         detail = limits.detail(exchange.vhost, exchange.client, math.ceil(seconds))
         self._recorder.refuse("limit", Reason.RATE_LIMITED, detail)
-        self._found["steps"][-1]["result"] = f"{usage}: {detail}"
+        self._result["steps"][-1]["result"] = f"{usage}: {detail}"
         return False
 
     def _describe_app(self, vhost: VirtualHost) -> None:
         policy = vhost.policy
-        self._found["app_id"] = vhost.app_id
-        self._found["policy"] = {
+        self._result["app_id"] = vhost.app_id
+        self._result["policy"] = {
             "state": policy.state.value,
             "origins": sorted(origin.decode() for origin in policy.origins),
             "cors_passthrough": policy.cors_passthrough,
@@ -245,9 +245,9 @@ class Explanation:
             "sticky": write_sticky(policy.sticky),
             "plain_http": policy.plain_http,
         }
-        if self._question.origin:
-            allowed = cors.allows(policy, self._question.origin.encode())
-            self._found["cors"] = {"origin": self._question.origin, "allowed": allowed}
+        if self._query.origin:
+            allowed = cors.allows(policy, self._query.origin.encode())
+            self._result["cors"] = {"origin": self._query.origin, "allowed": allowed}
         self._recorder.step("match", f"app {vhost.app_id}, {policy.state.value}")
 
     def _list_routes(self, vhost: VirtualHost) -> None:
@@ -265,26 +265,26 @@ class Explanation:
 
     def _route(self, exchange: Exchange) -> None:
         assert exchange.vhost is not None
-        asked: VirtualHost | Reason = exchange.vhost
+        target: VirtualHost | Reason = exchange.vhost
         if exchange.routed is not None:
             self._describe_route(exchange.routed)
-            asked = self._upstream(exchange, exchange.routed, exchange.vhost)
-        if isinstance(asked, Reason):
-            self._recorder.refuse("upstream", asked)
+            target = self._upstream(exchange, exchange.routed, exchange.vhost)
+        if isinstance(target, Reason):
+            self._recorder.refuse("upstream", target)
         else:
-            self._plan(exchange, asked)
+            self._plan(exchange, target)
 
     def _describe_route(self, routed: Routed) -> None:
         """Report the route and its plugins in execution order."""
-        found, plugins = routed.found, [plugin.name for plugin in routed.plugins]
-        if found is not None:
-            route = found.route
-            number = route.matches.index(found.match) + 1
-            to = [{"name": name, "weight": weight} for name, weight in route.to]
-            self._found["route"] = {
+        route_match, plugins = routed.found, [plugin.name for plugin in routed.plugins]
+        if route_match is not None:
+            route = route_match.route
+            number = route.matches.index(route_match.match) + 1
+            upstream_weights = [{"name": name, "weight": weight} for name, weight in route.to]
+            self._result["route"] = {
                 "name": route.name,
                 "match": number,
-                "to": to,
+                "to": upstream_weights,
                 "upstream": None,
                 "plugins": plugins,
             }
@@ -300,70 +300,70 @@ class Explanation:
         if reason is not None:
             return reason
         router = self._proxy.router
-        asked = upstreams.following(routed, vhost, router.table_of(exchange))
-        while routed.left and isinstance(asked, VirtualHost) and not self._has_hosts(asked):
-            asked = upstreams.following(routed, vhost, router.table_of(exchange))
-        if self._found["route"] is not None:
-            self._found["route"]["upstream"] = routed.upstream
-            others = [name for name in dict.fromkeys(routed.left) if name != routed.upstream]
-            then = (
+        target = upstreams.next_upstream(routed, vhost, router.table_of(exchange))
+        while routed.fallbacks and isinstance(target, VirtualHost) and not self._has_hosts(target):
+            target = upstreams.next_upstream(routed, vhost, router.table_of(exchange))
+        if self._result["route"] is not None:
+            self._result["route"]["upstream"] = routed.upstream
+            others = [name for name in dict.fromkeys(routed.fallbacks) if name != routed.upstream]
+            fallback_note = (
                 f"; falls back to {', then '.join(others)} if it has no healthy host"
                 if others
                 else ""
             )
-            self._recorder.step("upstream", routed.upstream + then)
-        return asked
+            self._recorder.step("upstream", routed.upstream + fallback_note)
+        return target
 
-    def _has_hosts(self, asked: VirtualHost) -> bool:
+    def _has_hosts(self, target: VirtualHost) -> bool:
         """Return whether an upstream has local hosts or is owned by another cluster."""
-        if asked.hosts or asked.outside:
-            return bool(asked.hosts)
+        if target.hosts or target.external:
+            return bool(target.hosts)
         view = self._proxy.router.view
-        return bool(view.peers) and owner_elsewhere(view, asked.app_id) is not None
+        return bool(view.peers) and owner_elsewhere(view, target.app_id) is not None
 
     def _plan(self, exchange: Exchange, vhost: VirtualHost) -> None:
         """List the hosts and clusters that would be tried in turn if each one failed."""
         proxy, now = self._proxy, self._now
         view = proxy.router.view
-        read = exchange.request.method in SAFE_METHODS
-        attempts: list[dict[str, Any]] = self._found["attempts"]
-        local = self._local(vhost)
-        alone = not view.peers or vhost.outside
+        is_read = exchange.request.method in SAFE_METHODS
+        attempts: list[dict[str, Any]] = self._result["attempts"]
+        local = self._local_attempt(vhost)
+        local_only = not view.peers or vhost.external
         owned = upstreams.is_owned(exchange)
-        owner = owner_elsewhere(view, vhost.app_id) if owned and not alone else None
+        owner = owner_elsewhere(view, vhost.app_id) if owned and not local_only else None
         if exchange.deployed is not None:
             attempts += self._model_attempts(exchange.deployed)
-        elif alone:
+        elif local_only:
             if vhost.hosts:
                 attempts.append(local)
         else:
-            failover = proxy.router.failover.apart()
-            plan = RetryPlan(failover, view, vhost.app_id, read=read, owned=owned)
+            failover = proxy.router.failover.isolated_copy()
+            plan = RetryPlan(failover, view, vhost.app_id, read=is_read, owned=owned)
             if owner is None:
-                plan.after_local(exchange.until, made=bool(vhost.hosts))
+                plan.after_local(exchange.response_deadline, attempted=bool(vhost.hosts))
                 if vhost.hosts:
                     attempts.append(local)
             else:
-                begun = plan.to_owner(owner, exchange.until, now, local=bool(vhost.hosts))
-                if begun is not None:
-                    attempts.append(self._at(begun.place, begun.cluster, local))
-            first = Outcome.REFUSED if attempts else Outcome.NOTHING
-            while plan.attempt is not None and plan.then(first) is NextAction.NEXT:
-                plan.end(first, now, spoke=False)
-                following = plan.next(now)
-                if following is None:
+                first_attempt = plan.to_owner(owner, exchange.response_deadline, now, local=bool(vhost.hosts))
+                if first_attempt is not None:
+                    attempts.append(self._describe_attempt(first_attempt.target, first_attempt.cluster, local))
+            outcome = Outcome.REFUSED if attempts else Outcome.NOTHING
+            while plan.attempt is not None and plan.next_action(outcome) is NextAction.NEXT:
+                plan.end(outcome, now, responded=False)
+                next_attempt = plan.next(now)
+                if next_attempt is None:
                     break
-                attempts.append(self._at(following.place, following.cluster, local))
-                first = Outcome.REFUSED
-        whose = f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
-        self._recorder.step("plan", whose if view.peers else "single cluster")
+                attempts.append(self._describe_attempt(next_attempt.target, next_attempt.cluster, local))
+                outcome = Outcome.REFUSED
+        ownership = f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
+        self._recorder.step("plan", ownership if view.peers else "single cluster")
         if not attempts:
             self._recorder.refuse("attempt", Reason.NO_UPSTREAM)
             return
         forwarded = attempts[0]["role"] != "local"
-        self._found["outcome"] = "forwarded" if forwarded else "served"
+        self._result["outcome"] = "forwarded" if forwarded else "served"
         if vhost.policy.sticky is not None:
-            self._keep(exchange, vhost, attempts[0]["cluster"] if forwarded else None)
+            self._describe_sticky_host(exchange, vhost, attempts[0]["cluster"] if forwarded else None)
 
     def _model_attempts(self, first: DeployedCall) -> list[dict[str, Any]]:
         """List the hosts and clusters of each deployment in the order of fallback."""
@@ -371,50 +371,50 @@ class Explanation:
         attempts: list[dict[str, Any]] = []
         for deployed in (first, *first.others):
             vhost = router.snapshot.app(deployed.app_id)
-            found = []
+            candidates = []
             if deployed.local and vhost is not None:
-                local = self._local(vhost, deployed.skipped)
-                found += [local] if local["hosts"] else []
+                local = self._local_attempt(vhost, deployed.skipped)
+                candidates += [local] if local["hosts"] else []
             if deployed.remote:
-                peers = router.failover.apart().order(router.view, deployed.app_id)
-                found += [
-                    self._at(Place.PEER, one, {}) for one in peers if one not in deployed.skipped
+                peers = router.failover.isolated_copy().order(router.view, deployed.app_id)
+                candidates += [
+                    self._describe_attempt(AttemptTarget.PEER, cluster, {}) for cluster in peers if cluster not in deployed.skipped
                 ]
-            attempts += [{**attempt, "deployment": deployed.deployment_id} for attempt in found]
+            attempts += [{**attempt, "deployment": deployed.deployment_id} for attempt in candidates]
         return attempts
 
-    def _keep(self, exchange: Exchange, vhost: VirtualHost, elsewhere: str | None) -> None:
+    def _describe_sticky_host(self, exchange: Exchange, vhost: VirtualHost, remote_cluster: str | None) -> None:
         """Report the caller's sticky host. `remote_cluster` is set if a peer chooses it."""
         host = None
-        if elsewhere is not None:
-            why = f"chosen by cluster {elsewhere}"
+        if remote_cluster is not None:
+            reason = f"chosen by cluster {remote_cluster}"
         else:
             callers = self._proxy.router.callers
             host = callers.host(vhost, exchange.request, exchange.client)
-            why = reason_of(vhost, exchange.request, exchange.client, host)
+            reason = explain_affinity(vhost, exchange.request, exchange.client, host)
         host_id = None if host is None else host.host_id
-        self._found["sticky"] = {"host_id": host_id, "reason": why}
-        self._recorder.step("keep", f"{host_id or 'any host'}: {why}")
+        self._result["sticky"] = {"host_id": host_id, "reason": reason}
+        self._recorder.step("keep", f"{host_id or 'any host'}: {reason}")
 
-    def _local(self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()) -> dict[str, Any]:
-        tried = [host for host in vhost.hosts if host.host_id not in skipped]
-        links = ((host, self._proxy.router.pools.link(host)) for host in tried[:MAX_HOSTS])
+    def _local_attempt(self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()) -> dict[str, Any]:
+        candidates = [host for host in vhost.hosts if host.host_id not in skipped]
+        pools = ((host, self._proxy.router.pools.pool_for(host)) for host in candidates[:MAX_HOSTS])
         hosts = [
             {
                 "host_id": host.host_id,
                 "address": host.address if host.url is None else str(host.url),
                 "weight": host.weight,
-                "outstanding": link.outstanding,
-                "suspect": link.suspect,
-                "failing": link.is_out() or fails(link, vhost.app_id),
+                "outstanding": pool.outstanding,
+                "suspect": pool.suspect,
+                "failing": pool.is_ejected() or is_failing(pool, vhost.app_id),
                 "error": self._address_refusal(host)
-                or link.fault
-                or (_FULL if link.tunneled and link.is_out() else ""),
+                or pool.last_error
+                or (_TUNNELS_FULL if pool.tunneled and pool.is_ejected() else ""),
             }
-            for host, link in links
+            for host, pool in pools
         ]
-        attempt = self._at(Place.LOCAL, self._proxy.cluster, {"hosts": hosts})
-        return {**attempt, "hosts_total": len(tried)}
+        attempt = self._describe_attempt(AttemptTarget.LOCAL, self._proxy.cluster, {"hosts": hosts})
+        return {**attempt, "hosts_total": len(candidates)}
 
     def _address_refusal(self, host: HostEntry) -> str:
         """Return why the IP address in an upstream URL is not allowed, or an empty string.
@@ -429,18 +429,18 @@ class Explanation:
             return ""
         try:
             self._proxy.router.pools.dialer.allowed(host.url, [ip], host.networks)
-        except AddressRefused as refused:
-            return f"{Proof.ADDRESS_REFUSED.value}: {refused.reason}"
+        except AddressRefused as error:
+            return f"{Proof.ADDRESS_REFUSED.value}: {error.reason}"
         return ""
 
-    def _at(self, place: Place, cluster: str, local: dict[str, Any]) -> dict[str, Any]:
-        if place is Place.LOCAL:
+    def _describe_attempt(self, role: AttemptTarget, cluster: str, local: dict[str, Any]) -> dict[str, Any]:
+        if role is AttemptTarget.LOCAL:
             return {"role": "local", "cluster": cluster, "circuit_open": False, **local}
-        aside = cluster in self._proxy.router.failover.aside()
+        circuit_open = cluster in self._proxy.router.failover.open_circuits()
         return {
-            "role": place.name.lower(),
+            "role": role.name.lower(),
             "cluster": cluster,
-            "circuit_open": aside,
+            "circuit_open": circuit_open,
             "hosts": [],
             "hosts_total": None,
         }

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
-from smartgw.base.fair_share import FairShare, connection_limits, may_have_more
+from smartgw.base.fair_share import FairShare, connection_limits, can_acquire_share
 from smartgw.base.hostname import hostname_of
 from smartgw.base.os import descriptors
 from smartgw.base.rights import DEFAULT_TENANT
@@ -22,24 +22,24 @@ from smartgw.proxy.auth.filter import Authenticator, reaches_tenant
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.hooks import Filter
 from smartgw.proxy.https import HttpsRules
-from smartgw.proxy.limits.budgets import METERED
+from smartgw.proxy.limits.budgets import METERED_PATHS
 from smartgw.proxy.limits.filter import Limits
 from smartgw.proxy.plugins.runner import PluginRunner
 from smartgw.proxy.router import Router
-from smartgw.proxy.upstreams import OFF
+from smartgw.proxy.upstreams import INACTIVE_REASONS
 from smartgw.routing import cors
-from smartgw.routing.canary import RolloutSide
+from smartgw.routing.canary import RolloutVariant
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.egress import is_from_tenant
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import Routed
-from smartgw.routing.rules.table import Missing
+from smartgw.routing.rules.table import RouteMiss
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.wellknown import is_reserved
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
-from smartgw_hosts.http.syntax import Bounds
+from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.tunnel.opening import PATH as TUNNEL_PATH
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ _MIN_CONNECTION_SHARE: Final = 16
 _REFUSED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
 # Looking up a module constant is three times faster than looking up an enum member.
 _ACTIVE: Final[AppState] = AppState.ACTIVE
-_NONE: Final[tuple[PluginEntry, ...]] = ()
+_NO_PLUGINS: Final[tuple[PluginEntry, ...]] = ()
 
 
 class Filters:
@@ -85,7 +85,7 @@ class Filters:
         self.plugins = PluginRunner(handler, router.pools.dialer, lambda: self.limits.store)
         self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()
-        self.side_of: Callable[[Exchange], RolloutSide | None] | None = None
+        self.select_variant: Callable[[Exchange], RolloutVariant | None] | None = None
         self._hostnames: dict[bytes, bytes] = {}
         self._in_flight = FairShare()
         self._pseudonym = settings.cluster.encode()
@@ -99,9 +99,9 @@ class Filters:
             Filter("preflight", self.preflight),
             Filter("limit", self.limit),
             Filter("admit", self.admit),
-            Filter("choose", self.choose),
+            Filter("choose", self.match_route),
             Filter("authenticate", self.authenticate),
-            Filter("plug", self.plug),
+            Filter("plug", self.run_plugins),
         ]
         self.table = tuple(entry.run for entry in self.entries)
         self.configure(settings)
@@ -110,12 +110,12 @@ class Filters:
         """Apply settings to new requests."""
         self._upgrades = frozenset(name.lower().encode() for name in settings.proxy.upgrades)
         self._default_catalog = settings.proxy.default_catalog
-        self._requests = settings.limits.requests
-        self._clients, _ = connection_limits(descriptors.allowed(), settings.limits.connections)
+        self._max_requests = settings.limits.requests
+        self._max_clients, _ = connection_limits(descriptors.open_file_limit(), settings.limits.connections)
         self.limits.configure(settings)
         self.callers.configure(settings.auth)
         self.plugins.configure(settings.plugins)
-        self.plugins.head_bounds = Bounds(
+        self.plugins.head_bounds = HeadLimits(
             head=settings.limits.header_bytes,
             fields=settings.limits.headers,
             field_line=settings.limits.header_line_bytes,
@@ -127,17 +127,17 @@ class Filters:
 
         Call this before the first request, because a waiting request remembers its position.
         """
-        names = [one.name for one in self.entries]
+        names = [existing.name for existing in self.entries]
         self.entries.insert(len(names) if before is None else names.index(before), entry)
-        self.table = tuple(one.run for one in self.entries)
+        self.table = tuple(existing.run for existing in self.entries)
 
     def serve_https(self, rules: HttpsRules) -> None:
         """Add the filters for TLS."""
         self.https = rules
-        self.add(Filter("direct", self.direct), before="match")
-        self.add(Filter("secure", self.secure), before="limit")
+        self.add(Filter("direct", self.check_tls_request), before="match")
+        self.add(Filter("secure", self.redirect_to_https), before="limit")
 
-    def trace_by(self, tracer: "Tracer") -> None:
+    def enable_tracing(self, tracer: "Tracer") -> None:
         """Add the filter for traces."""
         self.tracer = tracer
         self.add(Filter("trace", self.trace), before=self.entries[1].name)
@@ -145,23 +145,23 @@ class Filters:
     def identify(self, exchange: Exchange) -> Reason | None:
         """Determine the client and the request id. Refuse loops, CONNECT and TRACE."""
         request, address = exchange.request, exchange.downstream.client_address
-        self.name(exchange)
-        noted = request.noted
-        sent = noted.get(headers.FORWARD)
-        mark = None if sent is None else address.mark(request, sent)
-        if mark is None:
+        self.assign_request_id(exchange)
+        noted = request.captured
+        header_value = noted.get(headers.FORWARD)
+        forward_token = None if header_value is None else address.verify_forward_token(request, header_value)
+        if forward_token is None:
             client, forwarding = address.forwarding(request)
             exchange.client = client
             exchange.forwarding = forwarding
-            if sent is not None and address.cluster and not is_reserved(request.target):
+            if header_value is not None and address.cluster and not is_reserved(request.target):
                 return Reason.FORWARD_REFUSED  # the app is unknown, but it is not the gateway API
         else:
-            exchange.mark = mark
-            exchange.client = mark.client
-            exchange.forwarding = address.marked_forwarding(request, mark)
+            exchange.forward_token = forward_token
+            exchange.client = forward_token.client
+            exchange.forwarding = address.peer_forwarding_lines(request, forward_token)
             deployment = noted.get(headers.DEPLOYMENT)
             if deployment is not None and self.receive_deployment is not None:
-                self.receive_deployment(exchange, mark, deployment)
+                self.receive_deployment(exchange, forward_token, deployment)
             charge = noted.get(headers.CHARGE)
             if charge is not None:
                 receive_charge(exchange, charge)
@@ -172,7 +172,7 @@ class Filters:
 
     def _is_loop(self, via: bytes) -> bool:
         """Return whether a request already passed through this cluster or a tenant's URL."""
-        if headers.has_been_at(via, self._pseudonym):
+        if headers.via_includes(via, self._pseudonym):
             return True
         router = self._router
         return is_from_tenant(via, router.view.keys, router.snapshot.bases)
@@ -180,19 +180,19 @@ class Filters:
     def trace(self, exchange: Exchange) -> None:
         """Decide whether the request is traced."""
         assert self.tracer is not None
-        sent = exchange.request.noted.get(headers.TRACEPARENT)
-        exchange.trace = self.tracer.sample(sent, forwarded=exchange.mark is not None)
+        header_value = exchange.request.captured.get(headers.TRACEPARENT)
+        exchange.trace = self.tracer.sample(header_value, forwarded=exchange.forward_token is not None)
 
-    def name(self, exchange: Exchange) -> None:
+    def assign_request_id(self, exchange: Exchange) -> None:
         """Use the client's request ID if it is valid, or generate one."""
-        sent = exchange.request.noted.get(headers.REQUEST_ID)
-        if sent is not None and headers.is_request_id(sent):
-            exchange.request_id = sent
+        header_value = exchange.request.captured.get(headers.REQUEST_ID)
+        if header_value is not None and headers.is_request_id(header_value):
+            exchange.request_id = header_value
         else:
             self._id_count += 1
             exchange.request_id = b"%b%d" % (self._id_prefix, self._id_count)
 
-    def understand(self, exchange: Exchange) -> bool:
+    def normalize_hostname(self, exchange: Exchange) -> bool:
         """Set the normalized hostname. Return False if the request has no valid one."""
         authority = exchange.request.authority
         hostname = self._hostnames.get(authority)
@@ -208,59 +208,59 @@ class Filters:
 
     def match(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Find the virtual host in the current snapshot and store it on the exchange (3.8)."""
-        snapshot, own, mark = self._router.snapshot, self._router.own_vhost, exchange.mark
-        if self.side_of is not None:
-            exchange.side = self.side_of(exchange)
+        snapshot, gateway_vhost, forward_token = self._router.snapshot, self._router.own_vhost, exchange.forward_token
+        if self.select_variant is not None:
+            exchange.variant = self.select_variant(exchange)
             snapshot = self._router.table_of(exchange)
         if exchange.downstream.client_address.edge is not None:
-            return self._match_scope(exchange, snapshot)
+            return self._match_edge_request(exchange, snapshot)
         # A TLS filter may have normalized the hostname already.
         hostname = exchange.hostname or exchange.request.authority
-        vhost = snapshot.lookup(hostname) if mark is None else None
+        vhost = snapshot.lookup(hostname) if forward_token is None else None
         if vhost is not None:
             # The table only contains normalized hostnames, so this one is normalized.
             exchange.hostname = hostname
-        elif not self.understand(exchange):
-            return _of_no_app(exchange, Reason.BAD_HOSTNAME)
-        if mark is not None:
+        elif not self.normalize_hostname(exchange):
+            return _tunnel_or_default(exchange, Reason.BAD_HOSTNAME)
+        if forward_token is not None:
             # The forwarding gateway chose the app, so the hostname is ignored here (15.2).
-            vhost = snapshot.public_app(mark.app_id)
-            if vhost is None and (mark.inside or mark.by_route):
-                vhost = snapshot.app(mark.app_id)
-                if vhost is not None and not mark.inside and _avoids_catalog(exchange, vhost):
+            vhost = snapshot.public_app(forward_token.app_id)
+            if vhost is None and (forward_token.inside or forward_token.by_route):
+                vhost = snapshot.app(forward_token.app_id)
+                if vhost is not None and not forward_token.inside and _bypasses_catalog(exchange, vhost):
                     return Reason.NO_UPSTREAM
             if vhost is not None and exchange.routed is not None:
                 vhost = charged_app(exchange.routed, vhost, snapshot)
             if vhost is None:
                 return Reason.NO_UPSTREAM
         elif exchange.hostname in snapshot.own:
-            exchange.vhost = own
+            exchange.vhost = gateway_vhost
             # Tell the API which client to charge (8.5). The forwarding headers also list proxies,
             # so they are ambiguous.
             client = b"X-Smartgw-Client: " + exchange.client.encode()
             exchange.forwarding = [client, *exchange.forwarding]
-            return _of_no_app(exchange, None if own is not None else Reason.UNKNOWN_HOST)
+            return _tunnel_or_default(exchange, None if gateway_vhost is not None else Reason.UNKNOWN_HOST)
         elif vhost is None:
             vhost = snapshot.lookup(exchange.hostname)
-            if vhost is None and exchange.downstream.client_address.inside:
-                vhost = snapshot.lookup_inside(exchange.hostname)
+            if vhost is None and exchange.downstream.client_address.private:
+                vhost = snapshot.lookup_internal(exchange.hostname)
             if vhost is None and self._default_catalog is not None:
                 vhost = _default_catalog(exchange, snapshot, self._default_catalog)
             if vhost is None:
                 reason = Reason.UNKNOWN_HOST if snapshot.complete else Reason.NOT_READY
-                return _of_no_app(exchange, reason)
-        return self._enter(exchange, vhost)
+                return _tunnel_or_default(exchange, reason)
+        return self._accept_vhost(exchange, vhost)
 
-    def _match_scope(self, exchange: Exchange, snapshot: Snapshot) -> Reason | None:
+    def _match_edge_request(self, exchange: Exchange, snapshot: Snapshot) -> Reason | None:
         """Find the virtual host selected by the operator's edge proxy (15.16)."""
-        named = snapshot.lookup(exchange.hostname) if self.understand(exchange) else None
-        found = edge.scoped(exchange.request, named, snapshot)
+        hostname_vhost = snapshot.lookup(exchange.hostname) if self.normalize_hostname(exchange) else None
+        found = edge.resolve_edge_request(exchange.request, hostname_vhost, snapshot)
         if found is None:
             return Reason.APP_NOT_SPECIFIED if snapshot.complete else Reason.NOT_READY
         vhost, exchange.request = found
-        return self._enter(exchange, vhost)
+        return self._accept_vhost(exchange, vhost)
 
-    def _enter(self, exchange: Exchange, vhost: VirtualHost) -> Reason | None:
+    def _accept_vhost(self, exchange: Exchange, vhost: VirtualHost) -> Reason | None:
         exchange.vhost = vhost
         if self._router.snapshot.multi_tenant:
             exchange.tenant = vhost.tenant or DEFAULT_TENANT
@@ -270,22 +270,22 @@ class Filters:
             exchange.upgrade = headers.upgrade_to_try(exchange.request, self._upgrades)
         return None
 
-    def direct(self, exchange: Exchange) -> Reason | FilterAction | None:
+    def check_tls_request(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Reject hostnames that the TLS certificate does not cover; answer ACME challenges."""
         assert self.https is not None
-        if not self.understand(exchange):
+        if not self.normalize_hostname(exchange):
             return None
-        if self.https.misdirects(exchange):
+        if self.https.is_misdirected(exchange):
             return Reason.MISDIRECTED
-        return self.https.prove(exchange)
+        return self.https.answer_challenge(exchange)
 
-    def secure(self, exchange: Exchange) -> Reason | None:
+    def redirect_to_https(self, exchange: Exchange) -> Reason | None:
         """Redirect HTTP to HTTPS, except for gateway hostnames, edge and private traffic."""
         assert self.https is not None
         client = exchange.downstream.client_address
-        own = exchange.vhost is self._router.own_vhost
-        kept = own or client.inside or client.edge is not None
-        return None if kept else self.https.redirects(exchange)
+        is_gateway_api = exchange.vhost is self._router.own_vhost
+        exempt = is_gateway_api or client.private or client.edge is not None
+        return None if exempt else self.https.check_redirect(exchange)
 
     def preflight(self, exchange: Exchange) -> None:
         """Prepare the response to a CORS preflight, unless the app handles CORS itself (3.9).
@@ -293,25 +293,25 @@ class Filters:
         Forwarded requests are skipped because the peer has already made this decision.
         """
         request = exchange.request
-        if request.method != b"OPTIONS" or exchange.mark is not None:
+        if request.method != b"OPTIONS" or exchange.forward_token is not None:
             return
         assert exchange.vhost is not None
         policy = exchange.vhost.policy
-        noted = request.noted
-        origin, method = noted.get(headers.ORIGIN), noted.get(headers.ASKED_METHOD)
-        if origin is None or method is None or cors.is_apps_own(policy):
+        noted = request.captured
+        origin, method = noted.get(headers.ORIGIN), noted.get(headers.PREFLIGHT_METHOD)
+        if origin is None or method is None or cors.app_handles_cors(policy):
             return
-        names = noted.get(headers.ASKED_NAMES, b"")
+        names = noted.get(headers.PREFLIGHT_HEADERS, b"")
         exchange.preflight = cors.preflight(policy, origin, method, names)
 
     def limit(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Charge the request to the caller's rate limit. A preflight is free (6.1, 6.2)."""
         if exchange.preflight is not None:
             return self.limits.charge(exchange, units=0)
-        own = exchange.vhost is self._router.own_vhost
-        if own and exchange.request.target.partition(b"?")[0] in METERED:
+        is_gateway_api = exchange.vhost is self._router.own_vhost
+        if is_gateway_api and exchange.request.target.partition(b"?")[0] in METERED_PATHS:
             # The API charges these requests itself, by the number of queries (8.5).
-            return self.limits.foresee(exchange)
+            return self.limits.precheck(exchange)
         return self.limits.charge(exchange)
 
     def admit(self, exchange: Exchange) -> Reason | FilterAction | None:
@@ -321,34 +321,34 @@ class Filters:
         even if no host is healthy.
         """
         if exchange.preflight is not None:
-            return FilterAction.ANSWER
+            return FilterAction.PREFLIGHT
         vhost = exchange.vhost
         assert vhost is not None
-        reason = self.bars(vhost, exchange.tenant, self._counters.requests_in_flight - 1)
+        reason = self.admission_refusal(vhost, exchange.tenant, self._counters.requests_in_flight - 1)
         if reason is None:
             self._in_flight.add(exchange.tenant, vhost.app_id)
             exchange.admitted = True
         elif reason is Reason.OVERLOADED:
             others = self._counters.requests_in_flight - 1
-            exchange.reached = self._reached_limit(vhost, exchange.tenant, others)
+            exchange.exceeded_limit = self._reached_limit(vhost, exchange.tenant, others)
         elif reason is Reason.NOT_READY:
             exchange.detail = "The app's record cannot be read by this version of the gateway."
         return reason
 
-    def bars(self, vhost: VirtualHost, tenant: str, others: int) -> Reason | None:
+    def admission_refusal(self, vhost: VirtualHost, tenant: str, others: int) -> Reason | None:
         """Return why an app cannot accept another request, or None if it can.
 
         `tenant` is as in `Exchange.tenant`. `others` is the number of other requests in flight.
         """
         if vhost.policy.state is not _ACTIVE:
-            return OFF[vhost.policy.state]
+            return INACTIVE_REASONS[vhost.policy.state]
         return None if self._reached_limit(vhost, tenant, others) is None else Reason.OVERLOADED
 
     def _reached_limit(self, vhost: VirtualHost, tenant: str, others: int) -> CapacityLimit | None:
         """Return the capacity limit that blocks another request for the app, or None."""
         if self._handler.shedding:
             return CapacityLimit.MEMORY
-        if not may_have_more(self._requests, others, self._in_flight.usage(tenant, vhost.app_id)):
+        if not can_acquire_share(self._max_requests, others, self._in_flight.usage(tenant, vhost.app_id)):
             return CapacityLimit.REQUESTS
         if tenant and not self._may_connect(tenant, others):
             return CapacityLimit.TENANT_CONNECTIONS
@@ -364,17 +364,17 @@ class Filters:
         pools = self._router.pools
         counters = self._counters
         upgraded = self._handler.upgraded.get(tenant, 0)
-        held = self._in_flight.of_tenant(tenant) + upgraded
+        tenant_connections = self._in_flight.tenant_usage(tenant) + upgraded
         # `upgraded_connections` excludes closing connections, which `upgraded` still counts.
         active = others + max(counters.upgraded_connections, upgraded)
         upstreams = min(active, counters.upstream_connections + pools.dialing)
         # With HTTP/2, many requests share one client connection.
         clients = min(active, counters.connections)
-        if min(held, clients) >= _connection_share(self._clients, clients):
+        if min(tenant_connections, clients) >= _connection_share(self._max_clients, clients):
             return False
-        return held < _connection_share(pools.most, upstreams)
+        return tenant_connections < _connection_share(pools.max_connections, upstreams)
 
-    def choose(self, exchange: Exchange) -> Reason | None:
+    def match_route(self, exchange: Exchange) -> Reason | None:
         """Match the request against its app's routes (15.2).
 
         Forwarded requests are skipped because the first gateway has already routed them.
@@ -382,10 +382,10 @@ class Filters:
         vhost = exchange.vhost
         assert vhost is not None
         rules = vhost.policy.rules
-        plugins = self.platform if exchange.side is None else exchange.side.platform
-        if rules is None and plugins == _NONE:
+        plugins = self.platform if exchange.variant is None else exchange.variant.platform
+        if rules is None and plugins == _NO_PLUGINS:
             return None
-        if exchange.mark is not None or vhost is self._router.own_vhost:
+        if exchange.forward_token is not None or vhost is self._router.own_vhost:
             return None
         if plugins is None or (rules is not None and not rules.readable):
             exchange.detail = (
@@ -393,7 +393,7 @@ class Filters:
                 "decrypt, or a newer version wrote them."
             )
             return Reason.NOT_READY
-        plugins = self.common(exchange)
+        plugins = self.shared_plugins(exchange)
         if rules is None or not rules.rows:
             exchange.routed = Routed(None, plugins)
             return None
@@ -402,22 +402,22 @@ class Filters:
         found = rules.find(
             request.method, exchange.hostname, sni, request.target, lines, exchange.client
         )
-        if isinstance(found, Missing):
+        if isinstance(found, RouteMiss):
             exchange.routed = Routed(None, plugins)
             exchange.routed.allow = found.allow
             return found.reason
         exchange.routed = Routed(found, plugins + found.route.plugins)
         return None
 
-    def common(self, exchange: Exchange) -> tuple[PluginEntry, ...]:
+    def shared_plugins(self, exchange: Exchange) -> tuple[PluginEntry, ...]:
         """Return the platform and app plugins, which apply to every route."""
         vhost = exchange.vhost
-        platform = self.platform if exchange.side is None else exchange.side.platform
-        if vhost is None or vhost is self._router.own_vhost or exchange.mark is not None:
-            return _NONE
+        platform = self.platform if exchange.variant is None else exchange.variant.platform
+        if vhost is None or vhost is self._router.own_vhost or exchange.forward_token is not None:
+            return _NO_PLUGINS
         rules = vhost.policy.rules
         if platform is None or rules is None or not rules.readable:
-            return platform or _NONE
+            return platform or _NO_PLUGINS
         return platform + rules.rules.plugins
 
     def authenticate(self, exchange: Exchange) -> Reason | FilterAction | None:
@@ -427,29 +427,29 @@ class Filters:
         that they never reach a host.
         """
         assert exchange.vhost is not None
-        terms = exchange.vhost.policy.terms
-        plain = terms is None and exchange.mark is None and exchange.routed is None
+        access = exchange.vhost.policy.access
+        plain = access is None and exchange.forward_token is None and exchange.routed is None
         result: Reason | FilterAction | None = None
-        if not plain or headers.CREDENTIAL in exchange.request.noted:
-            result = self.callers.settle(exchange, terms)
-        if exchange.mark is None and reaches_tenant(exchange.vhost):
-            self.callers.withhold(exchange)
+        if not plain or headers.CREDENTIAL in exchange.request.captured:
+            result = self.callers.authenticate(exchange, access)
+        if exchange.forward_token is None and reaches_tenant(exchange.vhost):
+            self.callers.strip_credentials(exchange)
         return result
 
-    def plug(self, exchange: Exchange) -> Reason | FilterAction | None:
+    def run_plugins(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Run the plugins of the request's route, its app and the platform (15.13)."""
         routed = exchange.routed
         if routed is None or not routed.plugins:
             return None
         return self.plugins.request(exchange, routed)
 
-    def leave(self, exchange: Exchange) -> None:
+    def release_slot(self, exchange: Exchange) -> None:
         """Release the slot of an admitted exchange."""
         assert exchange.vhost is not None
         self._in_flight.remove(exchange.tenant, exchange.vhost.app_id)
 
 
-def _avoids_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
+def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
     """Return whether a peer has routed a request to a deployed app other than through a catalog."""
     return vhost.policy.catalog_only and exchange.deployed is None
 
@@ -459,9 +459,9 @@ def _connection_share(limit: int, busy: int) -> int:
     return max(limit - busy, limit // _MIN_CONNECTION_SHARE, 1)
 
 
-def _of_no_app(exchange: Exchange, otherwise: Reason | None) -> Reason | FilterAction | None:
+def _tunnel_or_default(exchange: Exchange, default: Reason | None) -> Reason | FilterAction | None:
     """Return TUNNEL if a request that matches no app is a tunnel handshake, else `default`."""
-    return FilterAction.TUNNEL if exchange.request.target == TUNNEL_PATH else otherwise
+    return FilterAction.TUNNEL if exchange.request.target == TUNNEL_PATH else default
 
 
 def _default_catalog(exchange: Exchange, snapshot: Snapshot, app_id: str) -> VirtualHost | None:
@@ -476,5 +476,5 @@ def _default_catalog(exchange: Exchange, snapshot: Snapshot, app_id: str) -> Vir
     if not exchange.request.target.startswith(b"/v1/"):
         return None
     vhost = snapshot.public_app(app_id)
-    terms = None if vhost is None else vhost.policy.terms
-    return None if terms is None or terms.catalog is None else vhost
+    access = None if vhost is None else vhost.policy.access
+    return None if access is None or access.catalog is None else vhost

@@ -23,15 +23,15 @@ def charge_line(exchange: Exchange) -> bytes | None:
     The value is the percent-encoded app ID, followed by the format or price of a metered call.
     """
     vhost = exchange.vhost
-    asked = exchange.asked
+    target_vhost = exchange.target
     call = exchange.call
     assert vhost is not None
-    assert asked is not None
+    assert target_vhost is not None
     routed = exchange.routed
     target = None if routed is None else routed.target
-    same_app = asked.app_id == vhost.app_id
+    same_app = target_vhost.app_id == vhost.app_id
     if call is None:
-        if same_app or asked.policy.terms is None:
+        if same_app or target_vhost.policy.access is None:
             return None
         operation = ""
     elif call.paid:

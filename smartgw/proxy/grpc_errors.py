@@ -3,7 +3,7 @@
 from typing import Final
 from urllib.parse import quote
 
-from smartgw.base.errors import ErrorAnswer, Reason
+from smartgw.base.errors import ErrorSpec, Reason
 from smartgw.transport.grpc_web import GrpcWebCall
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import RequestHead
@@ -26,25 +26,25 @@ _CODES: Final = {
 }
 """The gRPC status code for each HTTP status."""
 _UNESCAPED: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
-_MAX_MESSAGE: Final = 500
-_OF_BODY: Final = (b"content-type:", b"content-length:")
+_MAX_MESSAGE_LENGTH: Final = 500
+_BODY_HEADERS: Final = (b"content-type:", b"content-length:")
 
 
 def media_type(request: RequestHead) -> bytes | None:
     """Return the media type of a gRPC or gRPC-Web call without its suffix, else None."""
     if request.method != b"POST":
         return None
-    sent = first_value(request.lines, b"content-type") or b""
-    base = sent.partition(b";")[0].partition(b"+")[0].strip().lower()
+    content_type = first_value(request.lines, b"content-type") or b""
+    base = content_type.partition(b";")[0].partition(b"+")[0].strip().lower()
     return base if base in _MEDIA_TYPES else None
 
 
-def status_lines(reason: Reason, answer: ErrorAnswer, detail: str) -> list[bytes]:
+def status_lines(reason: Reason, answer: ErrorSpec, detail: str) -> list[bytes]:
     """Return the `grpc-status` and `grpc-message` lines of an error."""
     timed_out = reason is Reason.UPSTREAM_TIMEOUT
     code = _DEADLINE_EXCEEDED if timed_out else _CODES.get(answer.status, _INTERNAL)
     message = f"{reason.value}: {answer.text}" + (f" ({detail})" if detail else "")
-    escaped = quote(message[:_MAX_MESSAGE].rstrip(), safe=_UNESCAPED, errors="replace")
+    escaped = quote(message[:_MAX_MESSAGE_LENGTH].rstrip(), safe=_UNESCAPED, errors="replace")
     return [b"grpc-status: %d" % code, b"grpc-message: " + escaped.encode()]
 
 
@@ -67,5 +67,5 @@ def response(media: bytes, lines: list[bytes]) -> tuple[list[bytes], bytes]:
     if media != GRPC:
         trailers = [line for line in lines if line.startswith(b"grpc-")]
         body = GrpcWebCall(text=media == _WEB_TEXT).trailers(trailers)
-    kept = [line for line in lines if not line.lower().startswith(_OF_BODY)]
-    return [*kept, b"Content-Type: " + media, b"Content-Length: %d" % len(body)], body
+    other_lines = [line for line in lines if not line.lower().startswith(_BODY_HEADERS)]
+    return [*other_lines, b"Content-Type: " + media, b"Content-Length: %d" % len(body)], body

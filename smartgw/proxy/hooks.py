@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport.exchange import ConnectionPool, Exchange, FilterAction
 from smartgw_hosts.http.heads import RequestHead, ResponseHead
@@ -50,7 +50,7 @@ class Recorder:
 
     def refuse(self, name: str, reason: Reason, detail: str = "") -> None:
         """Record the step at which the request is refused."""
-        answer = ANSWERS[reason]
+        answer = ERROR_SPECS[reason]
         self.step(name, detail or answer.text)
         self.result.update(
             outcome="refused",
@@ -130,7 +130,7 @@ class ModelRouting(ABC):
     """Moves a call between model servers. The router uses it only if `Call.is_model` is set."""
 
     @abstractmethod
-    def route_pinned(self, exchange: Exchange, asked: VirtualHost) -> None:
+    def route_pinned(self, exchange: Exchange, vhost: VirtualHost) -> None:
         """Route a call that has a `pinned_host`. `target` is its current upstream."""
 
     @abstractmethod

@@ -9,7 +9,7 @@ from smartgw.transport.exchange import Exchange, FilterAction
 if TYPE_CHECKING:
     from smartgw_certs.pending import PendingOrder
 
-_ACME: Final = b"/.well-known/acme-challenge/"
+_ACME_PATH: Final = b"/.well-known/acme-challenge/"
 """CAs request this path over plain HTTP, possibly before any certificate exists."""
 
 
@@ -22,7 +22,7 @@ class HttpsRules:
     def __init__(self, has_certificate: Callable[[str], bool]) -> None:
         self._has_certificate = has_certificate
         self._answers: dict[bytes, str] = {}
-        self._ordering: frozenset[bytes] = frozenset()
+        self._pending_names: frozenset[bytes] = frozenset()
         self._port = b""
         self._redirect = False
 
@@ -31,31 +31,31 @@ class HttpsRules:
         self._port = b"" if port == 443 else b":%d" % port
         self._redirect = redirect
 
-    def expect(self, orders: "Iterable[PendingOrder]") -> None:
+    def set_pending_orders(self, orders: "Iterable[PendingOrder]") -> None:
         """Set the pending ACME orders, whose challenges are answered here."""
         answers: dict[bytes, str] = {}
         names: set[bytes] = set()
         for order in orders:
             names.update(map(str.encode, order.names))
-            answers |= {_ACME + token.encode(): said for token, said in order.answers.items()}
+            answers |= {_ACME_PATH + token.encode(): key_authorization for token, key_authorization in order.answers.items()}
         self._answers = answers
-        self._ordering = frozenset(names)
+        self._pending_names = frozenset(names)
 
-    def prove(self, exchange: Exchange) -> Reason | FilterAction | None:
+    def answer_challenge(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Answer an ACME challenge for a pending order, putting the body in `detail`.
 
         Challenges for the app's own ACME orders are passed to the app (3.1).
         """
         target = exchange.request.target
-        if not self._ordering or exchange.mark is not None or not target.startswith(_ACME):
+        if not self._pending_names or exchange.forward_token is not None or not target.startswith(_ACME_PATH):
             return None
         answer = self._answers.get(target)
         if answer is None:
-            return Reason.RESERVED_PATH if exchange.hostname in self._ordering else None
+            return Reason.RESERVED_PATH if exchange.hostname in self._pending_names else None
         exchange.detail = answer
-        return FilterAction.PROVE
+        return FilterAction.ACME_CHALLENGE
 
-    def misdirects(self, exchange: Exchange) -> bool:
+    def is_misdirected(self, exchange: Exchange) -> bool:
         """Return whether the connection's certificate does not cover the requested hostname.
 
         Browsers reuse a connection for every name on its certificate. After a 421 they open a new
@@ -71,20 +71,20 @@ class HttpsRules:
         client.covered = hostname
         return False
 
-    def redirects(self, exchange: Exchange) -> Reason | None:
+    def check_redirect(self, exchange: Exchange) -> Reason | None:
         """Return the reason to redirect to HTTPS, or None. The new location is in `detail`."""
         request, vhost = exchange.request, exchange.vhost
         if (
             not self._redirect
-            or exchange.mark is not None
+            or exchange.forward_token is not None
             or (vhost is not None and vhost.policy.plain_http)
             or exchange.downstream.client_address.caller_scheme(request) == b"https"
             or exchange.preflight is not None
-            or request.target.startswith(_ACME)
+            or request.target.startswith(_ACME_PATH)
             or request.target == b"*"
             or not self._has_certificate(exchange.hostname.decode())
         ):
             return None
-        place = b"https://%b%b%b" % (exchange.hostname, self._port, request.target)
-        exchange.detail = place.decode("latin-1")
+        location = b"https://%b%b%b" % (exchange.hostname, self._port, request.target)
+        exchange.detail = location.decode("latin-1")
         return Reason.HTTPS_REQUIRED

@@ -11,9 +11,9 @@ from hashlib import sha256
 from itertools import accumulate
 from typing import Protocol, TypeVar
 
-FAILURES = 5
+FAILURE_THRESHOLD = 5
 """Consecutive failures after which a host counts as failing."""
-TRIAL = 0.05
+PROBE_FRACTION = 0.05
 """Fraction of its usual traffic that a failing host still gets, so that it can recover."""
 
 
@@ -30,7 +30,7 @@ class Candidate(Protocol):
     suspect: bool
 
 
-class Placed(Protocol):
+class WeightedHost(Protocol):
     """The identity and weight of a host, for rendezvous hashing."""
 
     @property
@@ -41,7 +41,7 @@ class Placed(Protocol):
 
 
 Host = TypeVar("Host")
-P = TypeVar("P", bound=Placed)
+P = TypeVar("P", bound=WeightedHost)
 C = TypeVar("C", bound=Candidate)
 
 
@@ -69,41 +69,41 @@ def pick(
         second = int(draw() * (count - 1))
         if second >= first:
             second += 1
-    one, other = candidate(hosts[first]), candidate(hosts[second])
-    if one.suspect or other.suspect:
+    first_host, second_host = candidate(hosts[first]), candidate(hosts[second])
+    if first_host.suspect or second_host.suspect:
         # This is rare, and a full scan is cheaper than a failed attempt on a suspect host.
-        sound = [host for host in hosts if not candidate(host).suspect]
-        if sound and len(sound) < count:
-            weights = (candidate(host).weight for host in sound)
+        healthy = [host for host in hosts if not candidate(host).suspect]
+        if healthy and len(healthy) < count:
+            weights = (candidate(host).weight for host in healthy)
             return pick(
-                hosts=sound,
+                hosts=healthy,
                 candidate=candidate,
                 draw=draw,
                 app_id=app_id,
                 shares=tuple(accumulate(weights)),
             )
-    if one.failures or other.failures:
-        one_fails, other_fails = fails(one, app_id), fails(other, app_id)
-        if one_fails != other_fails:
+    if first_host.failures or second_host.failures:
+        first_failing, second_failing = is_failing(first_host, app_id), is_failing(second_host, app_id)
+        if first_failing != second_failing:
             # A host that fails fast has the fewest outstanding requests and would attract all
             # traffic.
-            return one if one_fails == (draw() < TRIAL) else other
+            return first_host if first_failing == (draw() < PROBE_FRACTION) else second_host
     # Take the second host only if it is less loaded both before and after adding this request. The
     # first test alone overloads low-weight hosts, and the second starves them.
     if (
-        one.outstanding * other.weight > other.outstanding * one.weight
-        and (one.outstanding + 1) * other.weight > (other.outstanding + 1) * one.weight
+        first_host.outstanding * second_host.weight > second_host.outstanding * first_host.weight
+        and (first_host.outstanding + 1) * second_host.weight > (second_host.outstanding + 1) * first_host.weight
     ):
-        return other
-    return one
+        return second_host
+    return first_host
 
 
-def fails(host: Candidate, app_id: str) -> bool:
+def is_failing(host: Candidate, app_id: str) -> bool:
     """Return whether all recent requests for this app failed at a host."""
-    return host.failures.get(app_id, 0) >= FAILURES
+    return host.failures.get(app_id, 0) >= FAILURE_THRESHOLD
 
 
-def keep(hosts: Sequence[P], caller: bytes) -> P | None:
+def pick_by_hash(hosts: Sequence[P], caller: bytes) -> P | None:
     """Return the host of a caller, or None without hosts.
 
     This is weighted rendezvous hashing. Every gateway finds the same host without shared state. If

@@ -6,7 +6,7 @@ from email.utils import formatdate
 from typing import Final
 
 from smartgw.base import errors
-from smartgw.base.errors import ANSWERS, ErrorAnswer, Reason
+from smartgw.base.errors import ERROR_SPECS, ErrorSpec, Reason
 from smartgw.proxy import grpc_errors
 from smartgw.routing import cors
 from smartgw.routing.clusters import forward_status
@@ -20,10 +20,10 @@ from smartgw_hosts.http.heads import HTTP_2, ResponseHead
 _BEARER: Final = frozenset(
     (Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.CREDENTIAL_REVOKED)
 )
-_FULL_CATALOG: Final = replace(ANSWERS[Reason.SATURATED], status=429, phrase="Too Many Requests")
+_CATALOG_SATURATED: Final = replace(ERROR_SPECS[Reason.SATURATED], status=429, phrase="Too Many Requests")
 _SENT_WORDS = {Sent.NONE: b"none", Sent.PARTIAL: b"partial", Sent.FULL: b"full"}
 """The values of `x-smartgw-request-sent` (contract 5.5)."""
-_EXPLAINED = frozenset(
+_REASONS_WITH_DETAIL = frozenset(
     (
         Reason.NO_UPSTREAM,
         Reason.HTTPS_REQUIRED,
@@ -41,40 +41,40 @@ _EXPLAINED = frozenset(
     )
 )
 """Reasons for which a filter or the router sets `exchange.detail`."""
-_NOT_UNDERSTOOD: Final = frozenset((400, 404, 405, 415, 426, 501, 505))
+_GRPC_REJECTION_STATUSES: Final = frozenset((400, 404, 405, 415, 426, 501, 505))
 """Statuses with which an HTTP/1 server rejects a gRPC call."""
 _NO_RESPONSE: Final = (Reason.UPSTREAM_MALFORMED, Reason.UPSTREAM_RESET)
 
 ALL_METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
 
 
-def answer_to(exchange: Exchange, reason: Reason) -> ErrorAnswer:
+def error_response_for(exchange: Exchange, reason: Reason) -> ErrorSpec:
     """Return the error response for a reason. Saturated catalogs return 429 (13.16)."""
-    terms = None if exchange.vhost is None else exchange.vhost.policy.terms
-    if reason is Reason.SATURATED and terms is not None and terms.catalog is not None:
-        return _FULL_CATALOG
-    return ANSWERS[reason]
+    access = None if exchange.vhost is None else exchange.vhost.policy.access
+    if reason is Reason.SATURATED and access is not None and access.catalog is not None:
+        return _CATALOG_SATURATED
+    return ERROR_SPECS[reason]
 
 
 def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[bytes], bytes]:
     """Return the header lines and body of an error response. `detail` describes the cause."""
-    answer = answer_to(exchange, reason)
+    answer = error_response_for(exchange, reason)
     request = exchange.request
     as_html = errors.wants_html(headers.first_value(request.lines, b"accept"))
     wait = 0
     if reason is Reason.RATE_LIMITED:
-        wait, detail = exchange.wait, exchange.detail
-    elif reason in _EXPLAINED:
+        wait, detail = exchange.retry_after, exchange.detail
+    elif reason in _REASONS_WITH_DETAIL:
         detail = detail or exchange.detail
     elif reason in _NO_RESPONSE and _is_grpc_over_http1(exchange):
         detail = "; ".join(filter(None, (detail, grpc_errors.HTTP2_ADVICE)))
-    vhost, call, more = exchange.vhost, exchange.call, None
-    if vhost is not None and vhost.policy.terms is not None and vhost.policy.terms.llm is not None:
+    vhost, call, extra_fields = exchange.vhost, exchange.call, None
+    if vhost is not None and vhost.policy.access is not None and vhost.policy.access.llm is not None:
         as_html = False
         pointer = "" if call is None else call.pointer
-        more = errors.members_of_models(reason, answer, pointer, detail)
+        extra_fields = errors.openai_error_fields(reason, answer, pointer, detail)
     request_id = exchange.request_id.decode()
-    media_type, body = errors.body(reason, request_id, detail, as_html, wait, more)
+    media_type, body = errors.body(reason, request_id, detail, as_html, wait, extra_fields)
     lines = [
         b"Content-Type: " + media_type.encode(),
         b"Content-Length: %d" % len(body),
@@ -103,7 +103,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     if grpc_errors.media_type(request) is not None:
         lines += grpc_errors.status_lines(reason, answer, detail)
     policy = DEFAULT_POLICY if vhost is None else vhost.policy
-    lines += cors.of_ours(policy, request.noted.get(headers.ORIGIN))
+    lines += cors.gateway_error_headers(policy, request.captured.get(headers.ORIGIN))
     return lines, body
 
 
@@ -122,27 +122,27 @@ def grpc_media_type(exchange: Exchange, status: int) -> bytes | None:
 
 def lacks_http2(exchange: Exchange, head: ResponseHead) -> bool:
     """Return whether an app rejected a gRPC call that reached it over HTTP/1.1."""
-    if head.status not in _NOT_UNDERSTOOD or not _is_grpc_over_http1(exchange):
+    if head.status not in _GRPC_REJECTION_STATUSES or not _is_grpc_over_http1(exchange):
         return False
     return headers.first_value(head.lines, b"grpc-status") is None
 
 
 def _is_grpc_over_http1(exchange: Exchange) -> bool:
-    asked = exchange.asked
-    if asked is None or asked.outside or exchange.forward is not None:
+    target = exchange.target
+    if target is None or target.external or exchange.forward is not None:
         return False
     if grpc_errors.media_type(exchange.request) != grpc_errors.GRPC:
         return False
     # The hosts of an app may differ, but this is only a hint.
-    return bool(asked.hosts) and not asked.hosts[0].http2 and not asked.hosts[-1].http2
+    return bool(target.hosts) and not target.hosts[0].http2 and not target.hosts[-1].http2
 
 
 def only_client_can_retry(exchange: Exchange, reason: Reason) -> bool:
     """Return whether a request is unprocessed but too large for the gateway to replay."""
     if reason is not Reason.UPSTREAM_RESET and reason is not Reason.UPSTREAM_REFUSED:
         return False
-    unprocessed = exchange.sent is Sent.NONE and not exchange.began
-    return unprocessed and not exchange.whole and exchange.received > PENDING_LIMIT
+    unprocessed = exchange.sent is Sent.NONE and not exchange.response_started
+    return unprocessed and not exchange.replayable and exchange.received > PENDING_LIMIT
 
 
 def is_grpc_stream(exchange: Exchange) -> bool:
@@ -153,25 +153,25 @@ def is_grpc_stream(exchange: Exchange) -> bool:
     return grpc_errors.media_type(request) == grpc_errors.GRPC
 
 
-def tell_sender(
-    exchange: Exchange, mark: ForwardToken, view: ClusterView, lines: list[bytes]
+def add_forward_status(
+    exchange: Exchange, forward_token: ForwardToken, view: ClusterView, lines: list[bytes]
 ) -> None:
     """Add the status header for the gateway that forwarded the request.
 
     `view` is this gateway's cluster view.
     """
     epoch = view.epoch
-    other = None if epoch == mark.epoch else epoch or "none"
+    other_epoch = None if epoch == forward_token.epoch else epoch or "none"
     declined = exchange.call is not None and exchange.call.declined
-    if other is None and exchange.reason is None and not declined:
+    if other_epoch is None and exchange.reason is None and not declined:
         return
     sent = _SENT_WORDS[exchange.sent]
-    line = forward_status.line(exchange.reason, exchange.status, sent, other, declined=declined)
+    line = forward_status.line(exchange.reason, exchange.status, sent, other_epoch, declined=declined)
     if line is not None:
         lines.append(line)
 
 
-def confirms(exchange: Exchange, head: ResponseHead) -> bool:
+def confirms_upgrade(exchange: Exchange, head: ResponseHead) -> bool:
     """Return whether a 101 response matches the requested upgrade (RFC 9110 7.8, RFC 6455 4.1)."""
     if head.upgrade != (exchange.upgrade,):
         return False

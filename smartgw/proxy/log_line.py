@@ -10,7 +10,7 @@ from json.encoder import encode_basestring_ascii
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.base.telemetry.failed_requests import MAX_PATH, SLOW, WrongRequest
+from smartgw.base.telemetry.failed_requests import MAX_PATH, SLOW_REQUEST_SECONDS, FailedRequest
 from smartgw.base.telemetry.model_counts import CallReport, labels_of
 from smartgw.base.telemetry.outcomes import outcome_of
 from smartgw.base.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts, section_bit
@@ -47,7 +47,7 @@ Entry = tuple[
     CallReport | None,  # for calls of `llm` apps; counted but not logged
 ]
 _Text = str | None
-_Ending = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
+_SuffixKey = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
 """Host, route, upstream, reason, agent, cluster, forward, sender, attempts and status."""
 TARGET: Final = 5
 """Index of the request target, which may be the longest field of an entry."""
@@ -80,7 +80,7 @@ _NO_RESPONSE: Final = frozenset(
 )
 _GAVE_UP_SECONDS: Final = 10.0
 """A client that disconnects after waiting this long is treated as a host timeout."""
-_UNKNOWN: Final = frozenset(
+_AUTH_FAILURES: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
 )
 _NO_COST: Final[CallCost] = (None, None, None, None, None, None, 0)
@@ -93,13 +93,13 @@ _AGENT: Final = 11
 _AGENT_END: Final = 1_035
 
 # These caches are cleared when full, because clients control many logged values.
-MAX_REMEMBERED = 16_384
+MAX_CACHED_VALUES = 16_384
 MAX_STAMPS = 1_024
-_MAX_ENDINGS: Final = 1_024
-_MAX_ENDING: Final = 1_024
-MAX_WRONG_EACH: Final = 100
+_MAX_SUFFIXES: Final = 1_024
+_MAX_SUFFIX_LENGTH: Final = 1_024
+MAX_FAILURES_PER_KIND: Final = 100
 """Maximum failed requests of each kind that a process keeps between reports."""
-MAX_WHOLE: Final = 512
+MAX_UNTRUNCATED_BYTES: Final = 512
 """Longer values that are largely non-ASCII are truncated, because each such byte expands to six
 characters.
 """
@@ -108,12 +108,12 @@ _ASCII: Final = bytes(range(128))
 _THOUSANDTHS: Final = tuple(f"{number:03d}" for number in range(1000))
 
 
-def entry_of(exchange: Exchange, duration: float, own_cluster: str) -> Entry:
+def build_log_entry(exchange: Exchange, duration: float, own_cluster: str) -> Entry:
     """Return the log entry of a finished exchange. `own_cluster` is the cluster of this gateway."""
     request, reason, routed = exchange.request, exchange.reason, exchange.routed
     if routed is not None and routed.received is not None:
         request = routed.received
-    vhost, pool, plan, mark = exchange.vhost, exchange.link, exchange.plan, exchange.mark
+    vhost, pool, plan, forward_token = exchange.vhost, exchange.pool, exchange.plan, exchange.forward_token
     cluster = host = None
     if pool is not None:
         host = pool.host_id or None
@@ -128,7 +128,7 @@ def entry_of(exchange: Exchange, duration: float, own_cluster: str) -> Entry:
     if routed is not None and routed.deployed is not None:
         route, upstream = routed.deployed.model or None, routed.deployed.deployment_id
     marked = request.marked
-    known = exchange.call is not None or exchange.consumer is not None
+    has_cost = exchange.call is not None or exchange.consumer is not None
     return (
         exchange.started,
         duration,
@@ -147,11 +147,11 @@ def entry_of(exchange: Exchange, duration: float, own_cluster: str) -> Entry:
         request.lines[marked[0]][_AGENT:_AGENT_END].strip() if marked else None,
         cluster,
         exchange.forward,
-        None if mark is None else mark.sender,
-        int(pool is not None) if plan is None else plan.made,
+        None if forward_token is None else forward_token.sender,
+        int(pool is not None) if plan is None else plan.attempt_count,
         route,
         upstream,
-        _cost_of(exchange) if known else None,
+        _call_cost(exchange) if has_cost else None,
         exchange.tenant,
         _login_failure(exchange) if exchange.status >= 500 else "",
         None if exchange.call is None else exchange.call.report,
@@ -168,14 +168,14 @@ def _login_failure(exchange: Exchange) -> str:
     return ""
 
 
-def _cost_of(exchange: Exchange) -> CallCost:
+def _call_cost(exchange: Exchange) -> CallCost:
     """Return the caller and the cost of the call."""
     consumer, call = exchange.consumer, exchange.call
     caller = None if consumer is None else consumer.text
     return (caller, None, None, None, None, None, 0) if call is None else call.cost(caller)
 
 
-def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[Entry]]) -> None:
+def count(entries: Iterable[Entry], counts: TrafficCounts, failures: dict[str, deque[Entry]]) -> None:
     """Count finished requests by app and host, and keep the latest failures of each kind."""
     samples = _SECTION_SAMPLES
     for entry in entries:
@@ -183,54 +183,54 @@ def count(entries: Iterable[Entry], into: TrafficCounts, wrong: dict[str, deque[
         if status >= 500 and entry[_CAUSE]:
             # The client got a login service's own 5xx, which is not an error of the app.
             reason = _AUTH_UNAVAILABLE
-        if reason is not None or status >= 500 or (duration >= SLOW and status != 101):
+        if reason is not None or status >= 500 or (duration >= SLOW_REQUEST_SECONDS and status != 101):
             kind = reason or ("app_error" if status >= 500 else "slow")
-            if kind not in wrong:
-                wrong[kind] = deque(maxlen=MAX_WRONG_EACH)
-            wrong[kind].append(entry)
+            if kind not in failures:
+                failures[kind] = deque(maxlen=MAX_FAILURES_PER_KIND)
+            failures[kind].append(entry)
         app_id = entry[_APP]
         if app_id is None:
             continue
         if tenant := entry[_TENANT]:
-            into.tenants[app_id] = tenant
+            counts.tenants[app_id] = tenant
         # A gateway error does not count as a response from the host.
         answered = reason is None
-        into.count(app_id, (answered and entry[_HOST]) or "", status, duration, answered=answered)
+        counts.count(app_id, (answered and entry[_HOST]) or "", status, duration, answered=answered)
         if reason is not None:
-            into.fail(app_id, reason)
+            counts.count_error(app_id, reason)
         elif samples and 0 < status < 400:
             samples -= 1
-            into.serve(app_id, section_bit(entry[_METHOD], entry[TARGET]))
+            counts.count_sections(app_id, section_bit(entry[_METHOD], entry[TARGET]))
         if not 0 < status < 500 and (host_id := entry[_HOST]) is not None:
             gave_up = status == 0 and duration >= _GAVE_UP_SECONDS
             if gave_up or reason in _NO_RESPONSE:
-                into.count_unanswered(app_id, host_id)
-        if entry[_COST] is not None or reason in _UNKNOWN:
-            _count_call(entry, into)
+                counts.count_unanswered(app_id, host_id)
+        if entry[_COST] is not None or reason in _AUTH_FAILURES:
+            _count_call(entry, counts)
         if entry[_FORWARD] is not None and (cluster := entry[_CLUSTER]) is not None:
-            into.forward(cluster)
+            counts.count_forward(cluster)
         route, upstream = entry[_ROUTE], entry[_UPSTREAM]
         if route is not None and upstream is not None:
-            into.choose(app_id, route, upstream)
+            counts.count_upstream(app_id, route, upstream)
         # Skip budget rejections, because a higher rate limit would not help those callers.
         if reason == _RATE_LIMITED and not _has_reserved(entry[_COST]):
-            into.refuse(app_id, entry[_CLIENT])
+            counts.count_rate_limited(app_id, entry[_CLIENT])
 
 
-def count_usage(entry: Entry, into: TrafficCounts) -> None:
+def count_usage(entry: Entry, counts: TrafficCounts) -> None:
     """Count only the billable usage of a request, for an entry that is dropped under overload."""
     app_id = entry[_APP]
     if app_id is not None and entry[_COST] is not None:
         if tenant := entry[_TENANT]:
-            into.tenants[app_id] = tenant
-        _count_call(entry, into)
+            counts.tenants[app_id] = tenant
+        _count_call(entry, counts)
 
 
 def _has_reserved(cost: CallCost | None) -> bool:
     return cost is not None and cost[1] is not None
 
 
-def _count_call(entry: Entry, into: TrafficCounts) -> None:
+def _count_call(entry: Entry, counts: TrafficCounts) -> None:
     """Count a caller's usage of an app, unless another cluster has already counted it."""
     reason, status = entry[_REASON], entry[_STATUS]
     report = entry[_REPORT]
@@ -239,25 +239,25 @@ def _count_call(entry: Entry, into: TrafficCounts) -> None:
     cost = entry[_COST]
     caller, _, units, prompt, cached, output, _ = _NO_COST if cost is None else cost
     if caller is None:
-        caller = UNKNOWN if reason in _UNKNOWN else ANONYMOUS
+        caller = UNKNOWN if reason in _AUTH_FAILURES else ANONYMOUS
     refused = reason is not None and 400 <= status < 500
     app_id = entry[_APP] or ""
     requests = 1 if report is None or report.counted else 0
     numbers = [requests, units or 0, prompt or 0, cached or 0, output or 0]
     if report is None:
-        into.call((app_id, caller, status, refused, ""), [*numbers, 0, 0])
+        counts.count_call((app_id, caller, status, refused, ""), [*numbers, 0, 0])
         return
     numbers += [int(report.estimated), report.cost]
     if any(numbers):
-        into.call((app_id, caller, status, refused, report.model), numbers)
+        counts.count_call((app_id, caller, status, refused, report.model), numbers)
     if report.operation:
-        histograms = into.model_histograms(labels_of(app_id, report))
+        histograms = counts.model_histograms(labels_of(app_id, report))
         histograms.observe(report, entry[_DURATION], prompt, output)
 
 
-def wrong_request(kind: str, entry: Entry) -> WrongRequest:
+def summarize_failure(kind: str, entry: Entry) -> FailedRequest:
     """Return the summary of a failed or slow request that operators see."""
-    return WrongRequest(
+    return FailedRequest(
         kind,
         request_id=entry[10].decode("ascii"),
         started=entry[0],
@@ -284,8 +284,8 @@ class Formatter:
 
     def __init__(self) -> None:
         self._stamps: dict[int, str] = {}
-        self._remembered: dict[str | bytes | None, str] = {}
-        self._endings: dict[_Ending, str] = {}
+        self._escape_cache: dict[str | bytes | None, str] = {}
+        self._suffixes: dict[_SuffixKey, str] = {}
         self._costs: dict[CallCost, str] = {}
 
     def lines(self, entries: Iterable[Entry], wall_offset: float) -> tuple[bytes, int]:
@@ -293,14 +293,14 @@ class Formatter:
 
         `wall_offset` is the difference between Unix time and monotonic time.
         """
-        done: list[str] = []
+        formatted: list[str] = []
         failed = 0
         for entry in entries:
             try:
-                done.append(self._line(entry, wall_offset))
+                formatted.append(self._line(entry, wall_offset))
             except (TypeError, ValueError, OverflowError, OSError):
                 failed += 1
-        return "".join(done).encode("ascii"), failed
+        return "".join(formatted).encode("ascii"), failed
 
     def _line(self, entry: Entry, wall_offset: float) -> str:
         (
@@ -332,13 +332,13 @@ class Formatter:
         ) = entry
         if _QUERY in target:
             target = target[: target.index(b"?") + 1]
-        moment = int((start + wall_offset) * 1000)
-        second = moment // 1000
+        timestamp_ms = int((start + wall_offset) * 1000)
+        second = timestamp_ms // 1000
         micros = int(duration * 1e6)
-        known = self._remembered
+        cache = self._escape_cache
         # Frequently repeated values are escaped once and cached. High-cardinality values are
         # escaped every time.
-        ending = (
+        suffix = (
             host_id,
             route,
             upstream,
@@ -352,29 +352,29 @@ class Formatter:
         )
         return (
             f'{{"time":"{self._stamps.get(second) or self._stamp(second)}'
-            f'.{_THOUSANDTHS[moment % 1000]}Z"'
+            f'.{_THOUSANDTHS[timestamp_ms % 1000]}Z"'
             f',"duration_ms":{micros // 1000}.{_THOUSANDTHS[micros % 1000]}'
-            f',"client_ip":{known.get(client) or self._remember(client)}'
-            f',"method":{known.get(method) or self._remember(method)}'
+            f',"client_ip":{cache.get(client) or self._escape_and_cache(client)}'
+            f',"method":{cache.get(method) or self._escape_and_cache(method)}'
             f',"hostname":"{hostname.decode("ascii")}"'
             f',"uri":{_escaped(target)}'
-            f',"protocol":{known.get(protocol) or self._remember(protocol)}'
+            f',"protocol":{cache.get(protocol) or self._escape_and_cache(protocol)}'
             f',"status":{status},"bytes_received":{received},"bytes_sent":{sent}'
             f',"request_id":"{request_id.decode("ascii")}"'
             f',"app_id":{"null" if app_id is None else encode_basestring_ascii(app_id)}'
-            f"{self._endings.get(ending) or self._ending(ending)}"
+            f"{self._suffixes.get(suffix) or self._format_suffix(suffix)}"
             f"{'' if cost is None else self._costs.get(cost) or self._cost(cost)}}}\n"
         )
 
     def _cost(self, cost: CallCost) -> str:
         caller, *numbers = cost
-        told = ["null" if number is None else str(number) for number in numbers]
-        if len(self._costs) >= _MAX_ENDINGS:
+        values = ["null" if number is None else str(number) for number in numbers]
+        if len(self._costs) >= _MAX_SUFFIXES:
             self._costs.clear()
         text = self._costs[cost] = (
-            f',"caller":{self._remembered.get(caller) or self._remember(caller)}'
-            f',"reserved_units":{told[0]},"units":{told[1]}'
-            f',"input_tokens":{told[2]},"cached_tokens":{told[3]},"output_tokens":{told[4]},"fallbacks":{told[5]}'
+            f',"caller":{self._escape_cache.get(caller) or self._escape_and_cache(caller)}'
+            f',"reserved_units":{values[0]},"units":{values[1]}'
+            f',"input_tokens":{values[2]},"cached_tokens":{values[3]},"output_tokens":{values[4]},"fallbacks":{values[5]}'
         )
         return text
 
@@ -386,38 +386,38 @@ class Formatter:
         self._stamps[second] = text
         return text
 
-    def _ending(self, ending: _Ending) -> str:
+    def _format_suffix(self, suffix: _SuffixKey) -> str:
         """Return the fields after `app_id`, which many requests of a host share."""
-        host, route, upstream, reason, agent, cluster, forward, sender, attempts, status = ending
-        remember = self._remember
+        host, route, upstream, reason, agent, cluster, forward, sender, attempts, status = suffix
+        escape = self._escape_and_cache
         text = (
-            f',"host_id":{remember(host)},"route":{remember(route)},"upstream":{remember(upstream)}'
-            f',"reason":{remember(reason)},"outcome":"{outcome_of(status, reason)}"'
-            f',"user_agent":{remember(agent)}'
-            f',"cluster":{remember(cluster)},"forward_reason":{remember(forward)}'
-            f',"from_cluster":{remember(sender)},"attempts":{attempts}'
+            f',"host_id":{escape(host)},"route":{escape(route)},"upstream":{escape(upstream)}'
+            f',"reason":{escape(reason)},"outcome":"{outcome_of(status, reason)}"'
+            f',"user_agent":{escape(agent)}'
+            f',"cluster":{escape(cluster)},"forward_reason":{escape(forward)}'
+            f',"from_cluster":{escape(sender)},"attempts":{attempts}'
         )
-        if len(text) <= _MAX_ENDING:
-            if len(self._endings) >= _MAX_ENDINGS:
-                self._endings.clear()
-            self._endings[ending] = text
+        if len(text) <= _MAX_SUFFIX_LENGTH:
+            if len(self._suffixes) >= _MAX_SUFFIXES:
+                self._suffixes.clear()
+            self._suffixes[suffix] = text
         return text
 
-    def _remember(self, value: str | bytes | None) -> str:
+    def _escape_and_cache(self, value: str | bytes | None) -> str:
         if value is None:
             text = "null"
         else:
             text = encode_basestring_ascii(value) if isinstance(value, str) else _escaped(value)
-        if len(self._remembered) >= MAX_REMEMBERED:
-            self._remembered.clear()
+        if len(self._escape_cache) >= MAX_CACHED_VALUES:
+            self._escape_cache.clear()
         if len(text) <= 256:
-            self._remembered[value] = text
+            self._escape_cache[value] = text
         return text
 
 
 def _escaped(value: bytes) -> str:
     """Encode bytes as a Latin-1 JSON string. A truncated value ends in `...`."""
-    if len(value) > MAX_WHOLE and not value.isascii():
+    if len(value) > MAX_UNTRUNCATED_BYTES and not value.isascii():
         size = len(value)
         if 5 * len(value.translate(None, _ASCII)) > size:
             value = value[: size // 3 - 3] + b"..."

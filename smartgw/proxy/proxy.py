@@ -9,25 +9,25 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.errors import Reason, shed
+from smartgw.base.errors import Reason, overload_response
 from smartgw.base.header_names import without_names
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy import grpc_errors, upstreams
 from smartgw.proxy.filters import Filters
-from smartgw.proxy.limits.filter import UNLIMITED
+from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.local_reply import (
     Date,
-    answer_to,
-    confirms,
+    error_response_for,
+    confirms_upgrade,
     grpc_media_type,
     is_grpc_stream,
     lacks_http2,
     local_reply,
     only_client_can_retry,
-    tell_sender,
+    add_forward_status,
 )
-from smartgw.proxy.log_line import entry_of
-from smartgw.proxy.plugins.body import too_large
+from smartgw.proxy.log_line import build_log_entry
+from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.router import Router
 from smartgw.routing import cors
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
@@ -49,10 +49,10 @@ if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
     from smartgw.proxy.access_log import AccessLog
     from smartgw.proxy.auth.token_cache import IssuerSource
-    from smartgw.transport.upstream.peer_pool import PeerLinks
+    from smartgw.transport.upstream.peer_pool import PeerPools
     from smartgw.transport.upstream.pool import Pools
 
-_OF_PROBES: Final = frozenset((Reason.RESERVED_PATH, Reason.UNKNOWN_HOST, Reason.NOT_READY))
+_PROBE_REASONS: Final = frozenset((Reason.RESERVED_PATH, Reason.UNKNOWN_HOST, Reason.NOT_READY))
 """Rejections that a probe could trigger (16.18). A stale gateway may not know its hostname."""
 _HOST_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {
     Reason.PEER_UNREACHABLE,
@@ -76,7 +76,7 @@ class Proxy(ExchangeHandler):
         counters: Counters,
         log: "AccessLog | None",
         *,
-        peers: "PeerLinks | None" = None,
+        peers: "PeerPools | None" = None,
         issuers: "IssuerSource | None" = None,
         on_stale_clusters: Callable[[], None] | None = None,
     ) -> None:
@@ -105,18 +105,18 @@ class Proxy(ExchangeHandler):
         self.answer_probe: Callable[[Exchange], bytes | None] | None = None
         self._date = Date()
         pools.handler = self
-        self._read(settings)
+        self._apply_settings(settings)
 
     def configure(self, settings: "Settings") -> None:
         """Apply settings to new requests."""
-        self._read(settings)
+        self._apply_settings(settings)
         self.filters.configure(settings)
 
-    def _read(self, settings: "Settings") -> None:
+    def _apply_settings(self, settings: "Settings") -> None:
         proxy, traced = settings.proxy, self._traced
-        ours = proxy.cache_salt_header, proxy.media_salt_header
-        self.request_names = headers.request_names((*proxy.removed_headers, *ours), traced=traced)
-        self.trusted_request_names = headers.trusted_request_names(ours, traced=traced)
+        salt_headers = proxy.cache_salt_header, proxy.media_salt_header
+        self.request_names = headers.request_names((*proxy.removed_headers, *salt_headers), traced=traced)
+        self.trusted_request_names = headers.trusted_request_names(salt_headers, traced=traced)
         self._base_domains = tuple(domain.encode() for domain in settings.base_domains)
         self.router.base_domains = self._base_domains
 
@@ -124,29 +124,29 @@ class Proxy(ExchangeHandler):
 
     def accept(self, exchange: Exchange) -> None:
         self.counters.requests_in_flight += 1
-        self._filter(exchange, 0)
+        self._run_filters(exchange, 0)
 
-    def _filter(self, exchange: Exchange, number: int) -> None:
-        """Run the filters from index `number`, then route the request."""
+    def _run_filters(self, exchange: Exchange, index: int) -> None:
+        """Run the filters from index `index`, then route the request."""
         filters = self.filters.table
-        while number < len(filters):
-            result = filters[number](exchange)
-            number += 1
+        while index < len(filters):
+            result = filters[index](exchange)
+            index += 1
             if result is None:
                 continue
             if isinstance(result, Reason):
                 self._stop(exchange, result)
             elif result is FilterAction.WAIT:
-                exchange.next_filter = number
+                exchange.next_filter = index
             elif result is FilterAction.REPLY:
                 status, lines, body = self._plugins.answer(exchange)
                 self.answer(exchange, status, lines, body, False)
             elif result is FilterAction.TUNNEL:
                 self.open_tunnel(exchange)
-            elif result is FilterAction.PROVE:
-                proof = exchange.detail.encode()
-                lines = [b"Content-Type: text/plain", b"Content-Length: %d" % len(proof)]
-                self.answer(exchange, 200, lines, proof, False)
+            elif result is FilterAction.ACME_CHALLENGE:
+                challenge_body = exchange.detail.encode()
+                lines = [b"Content-Type: text/plain", b"Content-Length: %d" % len(challenge_body)]
+                self.answer(exchange, 200, lines, challenge_body, False)
             else:
                 self.answer(exchange, 204, exchange.preflight or [], b"", False)
             return
@@ -161,7 +161,7 @@ class Proxy(ExchangeHandler):
                 reason = refusal.reason
                 exchange.detail = refusal.detail
         if reason is None:
-            self._filter(exchange, exchange.next_filter)
+            self._run_filters(exchange, exchange.next_filter)
         else:
             self._stop(exchange, reason)
 
@@ -174,46 +174,46 @@ class Proxy(ExchangeHandler):
         Charge the rate limit first, if that has not happened (6.2).
         """
         if exchange.limits is None and reason is not Reason.FORWARD_REFUSED:
-            if reason in UNLIMITED:
-                self.limits.note(exchange)
+            if reason in RATE_LIMIT_EXEMPT_REASONS:
+                self.limits.charge_unenforced(exchange)
             else:
                 exchange.refusal = reason
-                full = self.limits.charge(exchange)
-                if isinstance(full, FilterAction):
+                limit_result = self.limits.charge(exchange)
+                if isinstance(limit_result, FilterAction):
                     return
-                reason = full or reason
+                reason = limit_result or reason
         self.refuse(exchange, reason)
 
-    def turn_away(self, exchange: Exchange, reason: Reason, detail: str) -> None:
+    def reject(self, exchange: Exchange, reason: Reason, detail: str) -> None:
         self.counters.requests_in_flight += 1
         if exchange.request.method:
             self.filters.identify(exchange)
-            self.filters.understand(exchange)
+            self.filters.normalize_hostname(exchange)
         else:
-            self.filters.name(exchange)
-        self.limits.note(exchange)
+            self.filters.assign_request_id(exchange)
+        self.limits.charge_unenforced(exchange)
         self.refuse(exchange, reason, detail)
 
     def shed(self, client: str, limit: CapacityLimit) -> tuple[int, list[bytes], bytes]:
         lines: list[bytes] = []
-        self.limits.of_stranger(client).add_to(lines)
-        return shed(lines, limit.detail)
+        self.limits.headers_for_client(client).add_to(lines)
+        return overload_response(lines, limit.detail)
 
     def body(self, exchange: Exchange, payload: bytes) -> None:
         exchange.received += len(payload)
         if exchange.call is not None and self.router.calls.request_body(exchange, payload):
             return
         routed = exchange.routed
-        if routed is not None and routed.most is not None and exchange.received > routed.most:
+        if routed is not None and routed.max_body_bytes is not None and exchange.received > routed.max_body_bytes:
             if routed.held is None or exchange.upstream is not None:
-                self.give_up(exchange, Reason.BODY_TOO_LARGE, too_large(routed.most))
+                self.fail(exchange, Reason.BODY_TOO_LARGE, body_limit_detail(routed.max_body_bytes))
             return
         if exchange.upstream is not None:
-            if exchange.whole:
-                exchange.keep(payload)
+            if exchange.replayable:
+                exchange.buffer_for_retry(payload)
             exchange.upstream.send_body(payload)
             return
-        exchange.hold(payload)
+        exchange.buffer_body(payload)
         if exchange.pending_size > PENDING_LIMIT:
             exchange.downstream.pause_reading()
 
@@ -234,32 +234,32 @@ class Proxy(ExchangeHandler):
 
     # ---- upstream events (see router.py) ----
 
-    def carry(self, exchange: Exchange, stream: UpstreamStream) -> None:
-        self.router.carry(exchange, stream)
+    def stream_ready(self, exchange: Exchange, stream: UpstreamStream) -> None:
+        self.router.send_on_stream(exchange, stream)
 
     def attempt_failed(self, exchange: Exchange, reason: Reason, *, moving: bool = False) -> None:
         # The exact cause is reported in the host's status, not to the client.
-        self.run(exchange, self.router.not_connected, reason, moving)
+        self.run(exchange, self.router.on_connect_failed, reason, moving)
 
     def unanswered(self, exchange: Exchange, now: float) -> None:
-        self.router.unanswered(exchange, now)
+        self.router.on_slow_response(exchange, now)
 
-    def fell_silent(self, exchange: Exchange) -> None:
-        self.router.fell_silent(exchange)
+    def host_unresponsive(self, exchange: Exchange) -> None:
+        self.router.on_unresponsive(exchange)
 
-    def peer_heard(self, cluster_id: str) -> None:
-        self.router.failover.breaker(cluster_id).heard()
+    def peer_responded(self, cluster_id: str) -> None:
+        self.router.failover.breaker(cluster_id).record_response()
 
-    def not_begun(self, exchange: Exchange) -> None:
-        self.router.not_begun(exchange)
+    def retry_unprocessed(self, exchange: Exchange) -> None:
+        self.router.on_unprocessed(exchange)
 
     def upstream_failed(self, exchange: Exchange, reason: Reason, detail: str) -> None:
         if exchange.routed is not None:
             exchange.routed.held = None
-        if exchange.link is not None:
-            exchange.link.failed(exchange.app_id)
+        if exchange.pool is not None:
+            exchange.pool.failed(exchange.app_id)
         if exchange.status:
-            self.give_up(exchange, reason, detail)
+            self.fail(exchange, reason, detail)
         else:
             self.router.failed(exchange, reason, detail)
 
@@ -274,8 +274,8 @@ class Proxy(ExchangeHandler):
             if not exchange.request.expect:
                 return
             exchange.request.expect = False
-        old = exchange.request.version < HTTP_2 and not exchange.downstream.client_address.cluster
-        if head.status == 103 and old:
+        is_http1_client = exchange.request.version < HTTP_2 and not exchange.downstream.client_address.cluster
+        if head.status == 103 and is_http1_client:
             # Many HTTP/1.1 clients mistake 103 for the final response (RFC 8297 3).
             return
         if exchange.call is not None:
@@ -285,29 +285,29 @@ class Proxy(ExchangeHandler):
             assert exchange.vhost is not None
             cors.remove(exchange.vhost.policy, head.lines, head.marked)
         if exchange.downstream.send_interim(head):
-            exchange.began = True
+            exchange.response_started = True
 
     def reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         if exchange.call is not None:
             self.router.calls.response(exchange, head, payload, done)
-        elif self.router.is_answer(exchange, head):
+        elif self.router.accept_response(exchange, head):
             self.deliver(exchange, head, payload, done)
 
     def deliver(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         """Run the plugins on a final response and send it to the client."""
         if exchange.vhost is self.router.own_vhost:
-            full = self.limits.api_answered(exchange, head.noted.get(headers.CALLER))
-            if full is not None:
-                self.refuse(exchange, full)
+            limit_result = self.limits.handle_api_response(exchange, head.captured.get(headers.CALLER))
+            if limit_result is not None:
+                self.refuse(exchange, limit_result)
                 return
         if exchange.request.upgrade and head.status < 300 and exchange.request.version == HTTP_2:
             # The client would mistake a 2xx for an open WebSocket (RFC 8441 5).
-            self.give_up(exchange, Reason.UPGRADE_FAILED, f"{head.status} instead of 101")
+            self.fail(exchange, Reason.UPGRADE_FAILED, f"{head.status} instead of 101")
             return
         if head.status >= 400 and lacks_http2(exchange, head):
             # Record the app's own status. Any client can trigger this, so it is not a failure.
             lines = grpc_errors.rejected_over_http1(head.status)
-            self._send_own(exchange, head.status, lines, body=b"", close=False, grpc=True)
+            self._send_local_reply(exchange, head.status, lines, body=b"", close=False, grpc=True)
             return
         if exchange.call is not None:
             self.router.calls.sanitize(exchange, head)
@@ -322,7 +322,7 @@ class Proxy(ExchangeHandler):
     def release(self, exchange: Exchange, response: PluginResponse) -> None:
         head, routed = response.head, exchange.routed
         if head is None:
-            self._send_changed(exchange, response)
+            self._send_plugin_response(exchange, response)
             return
         assert routed is not None
         self._plugins.apply(routed, response)
@@ -330,7 +330,7 @@ class Proxy(ExchangeHandler):
             # Resume first, because writing to a slow client may pause reading again.
             exchange.upstream.resume_reading()
         self._begin_reply(exchange, head, b"".join(response.parts), response.done)
-        if response.end is not None and not exchange.over:
+        if response.end is not None and not exchange.ended:
             self.reply_end(exchange, *response.end)
 
     def _begin_reply(
@@ -340,10 +340,10 @@ class Proxy(ExchangeHandler):
         if exchange.call is not None:
             payload = self.router.calls.response_start(exchange, head, payload, done)
         exchange.sent_bytes = len(payload)
-        self._complete(exchange, head)
+        self._add_gateway_headers(exchange, head)
         lines = head.lines
         if exchange.routed is not None and exchange.routed.encoder is not None:
-            payload = self._encoded(exchange, exchange.routed.encoder, head, payload, done)
+            payload = self._encode_first_chunk(exchange, exchange.routed.encoder, head, payload, done)
         if head.status == 426 and head.upgrade:
             # The client needs these headers to know what to upgrade to (RFC 9110 15.5.22).
             lines += [b"Connection: Upgrade", b"Upgrade: " + b", ".join(head.upgrade)]
@@ -351,9 +351,9 @@ class Proxy(ExchangeHandler):
             exchange, head.status, head.phrase, lines, head.length, payload, done
         )
         if done:
-            self._replied(exchange)
+            self._finish_reply(exchange)
 
-    def _complete(self, exchange: Exchange, head: ResponseHead) -> None:
+    def _add_gateway_headers(self, exchange: Exchange, head: ResponseHead) -> None:
         """Add the gateway's headers to a response head."""
         exchange.status = head.status
         if head.marked:
@@ -364,35 +364,35 @@ class Proxy(ExchangeHandler):
             # A forwarded response already has the serving cluster's rate limit headers (6.2).
             if exchange.limits is not None:
                 exchange.limits.add_to(lines)
-            if exchange.asked is not None and exchange.asked.policy.sticky is not None:
-                self.router.remember(exchange, head.status, lines)
-        if exchange.mark is None:
-            if exchange.routed is not None or exchange.side is not None:
-                lines += upstreams.fields(exchange, head.status, lines)
+            if exchange.target is not None and exchange.target.policy.sticky is not None:
+                self.router.add_sticky_headers(exchange, head.status, lines)
+        if exchange.forward_token is None:
+            if exchange.routed is not None or exchange.variant is not None:
+                lines += upstreams.caller_cookie_headers(exchange, head.status, lines)
             if exchange.routed is None or not exchange.routed.public_cors:
-                origin = exchange.request.noted.get(headers.ORIGIN)
-                cors.complete(vhost.policy, origin, lines, head.marked)
+                origin = exchange.request.captured.get(headers.ORIGIN)
+                cors.apply_policy(vhost.policy, origin, lines, head.marked)
             lines.append(b"X-Request-Id: " + exchange.request_id)
             return
         # The client-facing gateway adds the remaining headers.
         view = exchange.view or self.router.view
-        if view.epoch != exchange.mark.epoch or exchange.call is not None:
-            tell_sender(exchange, exchange.mark, view, lines)
+        if view.epoch != exchange.forward_token.epoch or exchange.call is not None:
+            add_forward_status(exchange, exchange.forward_token, view, lines)
 
     def _narrow_cookies(self, exchange: Exchange, head: ResponseHead) -> None:
         lines = head.lines
-        for place in head.marked:
-            lines[place] = self._narrow_cookie(exchange, lines[place])
+        for index in head.marked:
+            lines[index] = self._narrow_cookie(exchange, lines[index])
 
     def _narrow_cookie(self, exchange: Exchange, line: bytes) -> bytes:
         """Remove the Domain of a cookie that browsers would send to another tenant's app."""
         if line.lower().find(b"domain") < 0:
             return line
         tenant = "" if exchange.vhost is None else exchange.vhost.tenant
-        is_shared = partial(self.router.snapshot.covers_others, tenant)
+        is_shared = partial(self.router.snapshot.covers_other_tenants, tenant)
         return headers.without_wide_domain(line, self._base_domains, is_shared)
 
-    def _encoded(
+    def _encode_first_chunk(
         self, exchange: Exchange, encoder: Encoder, head: ResponseHead, payload: bytes, done: bool
     ) -> bytes:
         """Encode the first chunk of a body, and set Content-Length if the body is complete."""
@@ -449,9 +449,9 @@ class Proxy(ExchangeHandler):
             if routed is not None:
                 trailers = without_names(trailers, routed.guarded_in_response)
         exchange.downstream.send_end(exchange, trailers)
-        self._replied(exchange)
+        self._finish_reply(exchange)
 
-    def _replied(self, exchange: Exchange) -> None:
+    def _finish_reply(self, exchange: Exchange) -> None:
         if not exchange.request_done:
             # The host responded early, so stop sending the request body (RFC 9112 9.5).
             self.router.drop(exchange)
@@ -462,19 +462,19 @@ class Proxy(ExchangeHandler):
 
         Answer 502 if it does not match the request (3.6).
         """
-        if exchange.upgrade is None or not confirms(exchange, head):
+        if exchange.upgrade is None or not confirms_upgrade(exchange, head):
             self.upstream_failed(
                 exchange,
                 Reason.UPGRADE_FAILED if exchange.upgrade else Reason.UPSTREAM_MALFORMED,
                 "101 without a matching upgrade",
             )
-        elif self.router.is_answer(exchange, head):
+        elif self.router.accept_response(exchange, head):
             if exchange.call is not None:
                 self.router.calls.sanitize(exchange, head)
             routed = exchange.routed
             if routed is not None and routed.plugins:
                 self._plugins.response(exchange, routed, head, b"", False)
-            self._complete(exchange, head)
+            self._add_gateway_headers(exchange, head)
             if exchange.subprotocol and headers.first_value(head.lines, SUBPROTOCOLS) is None:
                 # Browsers fail the connection if the response selects no subprotocol.
                 head.lines.append(b"Sec-WebSocket-Protocol: " + exchange.subprotocol)
@@ -491,32 +491,32 @@ class Proxy(ExchangeHandler):
         self.settle(exchange)
 
     def timed_out(self, exchange: Exchange, by_client: bool) -> None:
-        pool = exchange.link
+        pool = exchange.pool
         if pool is not None and exchange.sent is Sent.NONE and not exchange.status:
-            exchange.reached = pool.reached_limit()
-            if exchange.reached is not None:
+            exchange.exceeded_limit = pool.reached_limit()
+            if exchange.exceeded_limit is not None:
                 # The request never left our queue, so neither the app nor a peer is to blame.
                 self.router.end_attempt(exchange, None)
-                self.give_up(exchange, Reason.OVERLOADED)
+                self.fail(exchange, Reason.OVERLOADED)
                 return
         stalled = by_client and exchange.status
-        ours = self.router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT)
-        self.give_up(exchange, Reason.CLIENT_STALLED if stalled else ours)
+        timeout_reason = self.router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT)
+        self.fail(exchange, Reason.CLIENT_STALLED if stalled else timeout_reason)
 
-    def give_up(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
+    def fail(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         self.router.drop(exchange)
         self.router.end_attempt(exchange, OUTCOMES.get(reason))
         if exchange.status:
             exchange.reason = reason
             if reason is not Reason.CLIENT_STALLED and is_grpc_stream(exchange):
-                trailers = grpc_errors.status_lines(reason, answer_to(exchange, reason), detail)
+                trailers = grpc_errors.status_lines(reason, error_response_for(exchange, reason), detail)
                 exchange.downstream.send_end(exchange, trailers)
             else:
                 exchange.downstream.reset()
             self.settle(exchange)
         elif exchange.request.version == HTTP_2 and only_client_can_retry(exchange, reason):
             exchange.reason = reason
-            exchange.status = answer_to(exchange, reason).status
+            exchange.status = error_response_for(exchange, reason).status
             exchange.downstream.refuse_unprocessed()
             self.settle(exchange)
         else:
@@ -524,29 +524,29 @@ class Proxy(ExchangeHandler):
 
     def refuse(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         """Respond with a gateway error (3.10)."""
-        if reason in _OF_PROBES and self.answer_probe is not None:
+        if reason in _PROBE_REASONS and self.answer_probe is not None:
             # Probes are checked only here, so they are rate limited and cost other requests
             # nothing.
-            told = self.answer_probe(exchange)
-            if told is not None:
-                lines = [*_PROBE_LINES, b"Content-Length: %d" % len(told)]
-                self._send_own(exchange, status=200, lines=lines, body=told, close=False)
+            probe_body = self.answer_probe(exchange)
+            if probe_body is not None:
+                lines = [*_PROBE_LINES, b"Content-Length: %d" % len(probe_body)]
+                self._send_local_reply(exchange, status=200, lines=lines, body=probe_body, close=False)
                 return
         if reason is Reason.OVERLOADED or reason is Reason.SATURATED:
-            detail = self._name_limit(exchange, reason) or detail
+            detail = self._record_capacity_limit(exchange, reason) or detail
         pinned = exchange.call is not None and exchange.call.pinned_host is not None
         # A forwarding gateway gets the original reason, because it may try another of our gateways.
-        if pinned and exchange.mark is None and reason in _HOST_UNREACHABLE:
+        if pinned and exchange.forward_token is None and reason in _HOST_UNREACHABLE:
             reason = Reason.RESPONSE_UNAVAILABLE
-        answer = answer_to(exchange, reason)
+        answer = error_response_for(exchange, reason)
         exchange.reason = reason
         lines, body = local_reply(exchange, reason, detail)
         self.answer(exchange, answer.status, lines, body, answer.close)
 
-    def _name_limit(self, exchange: Exchange, reason: Reason) -> str:
+    def _record_capacity_limit(self, exchange: Exchange, reason: Reason) -> str:
         """Count the capacity limit that rejected a request, and return its description (3.11)."""
-        limit = exchange.reached
-        if limit is None and reason is Reason.SATURATED and exchange.asked is None:
+        limit = exchange.exceeded_limit
+        if limit is None and reason is Reason.SATURATED and exchange.target is None:
             # A model catalog has found all hosts full, without choosing one.
             limit = CapacityLimit.TUNNEL_STREAMS
         if limit is None:
@@ -559,17 +559,17 @@ class Proxy(ExchangeHandler):
     ) -> None:
         """Send a gateway-generated response."""
         routed = exchange.routed
-        if routed is None and (plugins := self.filters.common(exchange)):
+        if routed is None and (plugins := self.filters.shared_plugins(exchange)):
             # The request was rejected before it was matched to a route.
             routed = exchange.routed = Routed(None, plugins)
         if routed is not None and routed.plugins:
-            response = self._plugins.own_response(exchange, routed, status, lines, body, close)
+            response = self._plugins.gateway_response(exchange, routed, status, lines, body, close)
             if response is not None:
-                self._send_changed(exchange, response)
+                self._send_plugin_response(exchange, response)
         else:
-            self._send_own(exchange, status, lines, body, close)
+            self._send_local_reply(exchange, status, lines, body, close)
 
-    def _send_changed(self, exchange: Exchange, response: PluginResponse) -> None:
+    def _send_plugin_response(self, exchange: Exchange, response: PluginResponse) -> None:
         """Send a gateway-generated response after the plugins have processed it."""
         body, lines = response.body or b"", []
         for line in response.lines:
@@ -578,9 +578,9 @@ class Proxy(ExchangeHandler):
             elif line[:11].lower() == b"set-cookie:":
                 line = self._narrow_cookie(exchange, line)
             lines.append(line)
-        self._send_own(exchange, response.status, lines, body, response.close)
+        self._send_local_reply(exchange, response.status, lines, body, response.close)
 
-    def _send_own(
+    def _send_local_reply(
         self,
         exchange: Exchange,
         status: int,
@@ -591,7 +591,7 @@ class Proxy(ExchangeHandler):
         grpc: bool = False,
     ) -> None:
         # If the request was never charged, fall back to the local counts.
-        (exchange.limits or self.limits.fields(exchange)).add_to(lines)
+        (exchange.limits or self.limits.headers_for(exchange)).add_to(lines)
         lines.append(self._date.line())
         lines.append(b"X-Request-Id: " + exchange.request_id)
         exchange.status = status
@@ -602,27 +602,27 @@ class Proxy(ExchangeHandler):
             status = 200
         payload = b"" if exchange.request.method == b"HEAD" else body
         exchange.sent_bytes = len(payload)
-        if exchange.mark is not None:
-            tell_sender(exchange, exchange.mark, exchange.view or self.router.view, lines)
+        if exchange.forward_token is not None:
+            add_forward_status(exchange, exchange.forward_token, exchange.view or self.router.view, lines)
         self.router.drop(exchange)
         exchange.downstream.send_head(exchange, status, b"", lines, len(body), payload, True, close)
         self.settle(exchange)
 
     def settle(self, exchange: Exchange) -> None:
         """Release all resources of an exchange, count it and log it. Further calls do nothing."""
-        if exchange.over:
+        if exchange.ended:
             return
-        exchange.over = True
+        exchange.ended = True
         exchange.pending = None
         if exchange.routed is not None:
             exchange.routed.encoder = None
         # Release resources first, so that they do not leak if anything below fails.
-        if exchange.link is not None:
-            exchange.link.done(exchange)
+        if exchange.pool is not None:
+            exchange.pool.done(exchange)
         if exchange.credential is not None:
             self._credentials.remove(exchange)
         if exchange.admitted:
-            self.filters.leave(exchange)
+            self.filters.release_slot(exchange)
         if exchange.call is not None:
             self.router.calls.settle(exchange)
         if exchange.attempts is not None:
@@ -630,7 +630,7 @@ class Proxy(ExchangeHandler):
         duration = self._loop.time() - exchange.started
         self._count(exchange, duration)
         if self._log is not None:
-            entry = entry_of(exchange, duration, self.cluster)
+            entry = build_log_entry(exchange, duration, self.cluster)
             self._log.append(entry)
             if exchange.trace is not None and self.filters.tracer is not None:
                 self.filters.tracer.finish(exchange.trace, entry)
@@ -642,8 +642,8 @@ class Proxy(ExchangeHandler):
         counters.duration.observe(duration)
         counters.request_body_bytes += exchange.received
         counters.response_body_bytes += exchange.sent_bytes
-        if exchange.side is not None:
-            exchange.side.count(exchange.side.keys, exchange.status, exchange.reason)
+        if exchange.variant is not None:
+            exchange.variant.count(exchange.variant.keys, exchange.status, exchange.reason)
         if exchange.reason is not None:
             counters.gateway_errors[exchange.reason] += 1
             counters.refused[exchange.status // 100] += 1
@@ -656,13 +656,13 @@ class Proxy(ExchangeHandler):
         All of the exchange's resources are released.
         """
         self._report(error)
-        for last_resort in (self._fail, self._cut, self.settle):
-            if exchange.over:
+        for last_resort in (self._fail, self._abort, self.settle):
+            if exchange.ended:
                 return
             try:
                 last_resort(exchange)
-            except Exception as another:
-                self._report(another)
+            except Exception as secondary_error:
+                self._report(secondary_error)
 
     def _report(self, error: Exception) -> None:
         message = "internal gateway error while handling a request"
@@ -671,8 +671,8 @@ class Proxy(ExchangeHandler):
     def _fail(self, exchange: Exchange) -> None:
         # Do not count this against the peer that is handling the request.
         self.router.end_attempt(exchange, None)
-        self.give_up(exchange, Reason.INTERNAL_ERROR)
+        self.fail(exchange, Reason.INTERNAL_ERROR)
 
-    def _cut(self, exchange: Exchange) -> None:
+    def _abort(self, exchange: Exchange) -> None:
         exchange.downstream.reset()
         self.settle(exchange)

@@ -17,21 +17,21 @@ from smartgw.base.telemetry.labels import TokenKind
 from smartgw.proxy import sticky, upstreams
 from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.hooks import CallHandler, ModelRouting
-from smartgw.proxy.load_balancer import FAILURES, pick
+from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, pick
 from smartgw.routing.clusters.failover import (
     Attempt,
     Failover,
     NextAction,
     Outcome,
-    Place,
+    AttemptTarget,
     RetryPlan,
 )
 from smartgw.routing.clusters.forward_status import parse
 from smartgw.routing.clusters.retries import (
     NO_HOST,
-    NOBODY,
-    OF_A_PEER,
-    OURS,
+    NO_AVAILABLE_HOST,
+    PEER_REASONS,
+    LOCAL_REASONS,
     OUTCOMES,
     RULES,
     UNREACHABLE,
@@ -52,13 +52,13 @@ from smartgw.transport.exchange import (
     Sent,
     UpstreamStream,
 )
-from smartgw.transport.upstream.peer_pool import PeerLinks
+from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import HostPool, Pools
 from smartgw_hosts.http.heads import ResponseHead
 
 MAX_HOSTS_TRIED: Final = 4
 """Maximum number of local hosts that are tried for a request."""
-_POLLS: Final = 40
+_MAX_POLLS: Final = 40
 """How many times a request polls for a moving host's new address or an app's new owner."""
 _POLL_SECONDS: Final = 0.05
 _TIMER_SLACK: Final = 0.001
@@ -68,20 +68,20 @@ _PEER_SLACK: Final = 0.05
 
 _APP_FAILED = (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_RESET, Reason.UPSTREAM_MALFORMED)
 """Reasons by which a sidecar reports a failure of its app."""
-_HOSTLESS = (Reason.NO_UPSTREAM, Reason.NOT_READY)
+_NO_HOST_REASONS = (Reason.NO_UPSTREAM, Reason.NOT_READY)
 """Peer errors that may not apply to the other gateways in the peer's cluster."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
-_KINDS: Final = {
-    Place.LOCAL: None,
-    Place.OWNER: TokenKind.AFFINITY,
-    Place.PEER: TokenKind.FAILOVER,
+_TOKEN_KINDS: Final = {
+    AttemptTarget.LOCAL: None,
+    AttemptTarget.OWNER: TokenKind.AFFINITY,
+    AttemptTarget.PEER: TokenKind.FAILOVER,
 }
 """The kind of forward token for each destination."""
 # Looking up a module constant is three times faster than looking up an enum member.
 _NONE: Final[Sent] = Sent.NONE
 _PARTIAL: Final[Sent] = Sent.PARTIAL
 _FULL: Final[Sent] = Sent.FULL
-_draw: Final = random.random
+_random: Final = random.random
 
 _log = logging.getLogger(__name__)
 
@@ -111,8 +111,8 @@ class Router:
         handler: ExchangeHandler,
         pools: Pools,
         cluster: str,
-        peers: PeerLinks | None,
-        ask_for_clusters: Callable[[], None] | None,
+        peers: PeerPools | None,
+        refresh_clusters: Callable[[], None] | None,
     ) -> None:
         """`handler` sends the gateway's own errors. `cluster` is the cluster of this gateway."""
         self._handler = handler
@@ -125,9 +125,9 @@ class Router:
         self.peers = peers
         self.own_vhost: VirtualHost | None = None
         self.base_domains: tuple[bytes, ...] = ()
-        self.ask_for_clusters = ask_for_clusters
+        self.refresh_clusters = refresh_clusters
         self.failover = Failover()
-        self.callers = sticky.Callers()
+        self.callers = sticky.StickySessions()
 
     # ---- choosing an upstream, a cluster and a host ----
 
@@ -137,65 +137,65 @@ class Router:
         vhost = exchange.vhost
         assert vhost is not None
         if vhost is self.own_vhost:
-            exchange.asked = vhost
+            exchange.target = vhost
             self.dispatch(exchange, None)
             return
-        exchange.whole = True
-        policy, routed, mark = vhost.policy, exchange.routed, exchange.mark
+        exchange.replayable = True
+        policy, routed, forward_token = vhost.policy, exchange.routed, exchange.forward_token
         if policy.gap is not None:
-            exchange.gap = policy.gap
+            exchange.idle_timeout = policy.gap
         if routed is not None and routed.deployed is not None:
             self.failover.budget(vhost.app_id).count(exchange.started)
-        if mark is not None:
+        if forward_token is not None:
             # A forwarded request is served in this cluster, within its remaining time (5.3).
-            self._counters.peer_requests_received[mark.kind] += 1
-            if view.epoch != mark.epoch:
+            self._counters.peer_requests_received[forward_token.kind] += 1
+            if view.epoch != forward_token.epoch:
                 self._counters.directory_epoch_mismatches += 1
-            exchange.wait_for(mark.remaining_ms / 1000)
-            if vhost.app_id != mark.app_id:
+            exchange.set_timeout(forward_token.remaining_ms / 1000)
+            if vhost.app_id != forward_token.app_id:
                 # The app that the client called is charged, and another app's hosts serve it.
-                vhost = self.table_of(exchange).app(mark.app_id)
+                vhost = self.table_of(exchange).app(forward_token.app_id)
                 if vhost is None:
-                    self._handler.give_up(exchange, Reason.NO_UPSTREAM)
+                    self._handler.fail(exchange, Reason.NO_UPSTREAM)
                     return
-            self._route_to(exchange, vhost if mark.hosts is None else vhost.part(mark.hosts))
+            self._route_to(exchange, vhost if forward_token.hosts is None else vhost.for_upstream(forward_token.hosts))
             return
-        seconds = policy.head if routed is None else routed.seconds or policy.head
-        if seconds is not None:
-            exchange.wait_for(seconds)
+        timeout = policy.head if routed is None else routed.timeout or policy.head
+        if timeout is not None:
+            exchange.set_timeout(timeout)
         if routed is None:
             self._route_to(exchange, vhost)
         elif (reason := upstreams.prepare(exchange, routed)) is None:
             self.route_to_next(exchange)
         else:
-            self._handler.give_up(exchange, reason)
+            self._handler.fail(exchange, reason)
 
     def route_to_next(self, exchange: Exchange) -> None:
         """Send a request to the next upstream of its route (15.10, 15.12)."""
         assert exchange.vhost is not None
         assert exchange.routed is not None
-        found = upstreams.following(exchange.routed, exchange.vhost, self.table_of(exchange))
+        found = upstreams.next_upstream(exchange.routed, exchange.vhost, self.table_of(exchange))
         if isinstance(found, VirtualHost):
             self._route_to(exchange, found)
         else:
             self.exhausted(exchange, found)
 
-    def _route_to(self, exchange: Exchange, asked: VirtualHost) -> None:
+    def _route_to(self, exchange: Exchange, target: VirtualHost) -> None:
         """Send a request to the cluster that owns this upstream's app, or to one of its hosts."""
-        exchange.asked = asked
-        self.failover.budget(asked.app_id).count(exchange.started)
+        exchange.target = target
+        self.failover.budget(target.app_id).count(exchange.started)
         if exchange.call is not None and exchange.call.pinned_host is not None:
-            self.models.route_pinned(exchange, asked)
+            self.models.route_pinned(exchange, target)
             return
         view, owner = exchange.view, None
         assert view is not None
-        if view.peers and exchange.mark is None and upstreams.is_owned(exchange):
-            owner = self.failover.owner(view, asked.app_id)
+        if view.peers and exchange.forward_token is None and upstreams.is_owned(exchange):
+            owner = self.failover.owner(view, target.app_id)
         if owner is None:
             self.dispatch(exchange, None)
             return
         plan = self._new_plan(exchange, view)
-        first = plan.to_owner(owner, exchange.until, exchange.started, local=bool(asked.hosts))
+        first = plan.to_owner(owner, exchange.response_deadline, exchange.started, local=bool(target.hosts))
         self.forward(exchange, first)
 
     def _new_plan(self, exchange: Exchange, view: ClusterView) -> RetryPlan:
@@ -214,7 +214,7 @@ class Router:
     def forward(self, exchange: Exchange, first: Attempt | None) -> None:
         """Make the first attempt of a plan. `first` is None if all circuits are open and full."""
         if first is None:
-            self._handler.give_up(exchange, Reason.PEER_UNREACHABLE)
+            self._handler.fail(exchange, Reason.PEER_UNREACHABLE)
         else:
             self.dispatch(exchange, first)
 
@@ -227,7 +227,7 @@ class Router:
         while True:
             if attempt is not None:
                 exchange.track_attempts().tried = None
-                exchange.forward = _KINDS[attempt.place]
+                exchange.forward = _TOKEN_KINDS[attempt.target]
             if exchange.forward is None:
                 pool = self._next_host(exchange)
                 if pool is not None:
@@ -240,12 +240,12 @@ class Router:
                     self._poll_later(exchange, self._poll_for_host)
                     return
                 if self._has_next_upstream(exchange):
-                    self._pass_on(exchange)
+                    self._fall_back_to_next_upstream(exchange)
                     return
                 reason = attempts.failure or Reason.NO_UPSTREAM
             else:
                 assert attempt is not None
-                peer = None if self.peers is None else self.peers.link(attempt.cluster)
+                peer = None if self.peers is None else self.peers.get(attempt.cluster)
                 if peer is not None:
                     self._counters.peer_requests_sent[exchange.forward] += 1
                     self._assign(exchange, peer.for_app(exchange.app_id, exchange.request))
@@ -263,110 +263,110 @@ class Router:
             hosts = self.models.candidates(exchange)
             if hosts is not None:
                 return self._choose(exchange, hosts)
-        attempts, asked = exchange.attempts, exchange.asked
+        attempts, target = exchange.attempts, exchange.target
         if attempts is not None:
             if attempts.tried is not None:
                 if len(attempts.tried) >= MAX_HOSTS_TRIED or self._should_fail_over(exchange):
                     return None
-                return self._choose(exchange, self.untried(exchange, attempts.tried))
+                return self._choose(exchange, self.untried_hosts(exchange, attempts.tried))
             if attempts.plan is not None:
                 # The hosts may have changed while another cluster had the request.
-                asked = self._refresh_upstream(exchange)
-        if asked is None:
+                target = self._refresh_upstream(exchange)
+        if target is None:
             return None
-        link = self.pools.link
+        get_pool = self.pools.pool_for
         if call is not None and call.pinned_host is not None:
-            host = self.callers.by_token(asked, call.pinned_host)
-            return None if host is None else link(host)
-        if asked.policy.sticky is not None:
-            host = self.callers.host(asked, exchange.request, exchange.client)
-            if host is not None and not (asked.outside and link(host).is_out()):
-                return link(host)
-        if asked.outside:
-            return self._choose(exchange, self.untried(exchange, set()))
-        return pick(asked.hosts, link, _draw, asked.app_id, asked.shares)
+            host = self.callers.by_token(target, call.pinned_host)
+            return None if host is None else get_pool(host)
+        if target.policy.sticky is not None:
+            host = self.callers.host(target, exchange.request, exchange.client)
+            if host is not None and not (target.external and get_pool(host).is_ejected()):
+                return get_pool(host)
+        if target.external:
+            return self._choose(exchange, self.untried_hosts(exchange, set()))
+        return pick(target.hosts, get_pool, _random, target.app_id, target.shares)
 
     def _choose(self, exchange: Exchange, hosts: list[HostEntry]) -> ConnectionPool | None:
         """Choose one of the remaining hosts."""
-        asked, link = exchange.asked, self.pools.link
-        if asked is not None and asked.policy.sticky is not None:
-            host = self.callers.next(asked, exchange.request, exchange.client, hosts)
+        target, get_pool = exchange.target, self.pools.pool_for
+        if target is not None and target.policy.sticky is not None:
+            host = self.callers.replacement_host(target, exchange.request, exchange.client, hosts)
             if host is not None:
-                return link(host)
-        return pick(hosts, link, _draw, exchange.app_id)
+                return get_pool(host)
+        return pick(hosts, get_pool, _random, exchange.app_id)
 
-    def untried(self, exchange: Exchange, tried: set[ConnectionPool]) -> list[HostEntry]:
+    def untried_hosts(self, exchange: Exchange, tried: set[ConnectionPool]) -> list[HostEntry]:
         """Return the usable hosts of the request's upstream that are not in `tried`."""
-        asked = self._refresh_upstream(exchange)
-        if asked is None:
+        target = self._refresh_upstream(exchange)
+        if target is None:
             return []
-        hosts = asked.hosts
+        hosts = target.hosts
         if exchange.call is not None and exchange.call.pinned_host is not None:
-            pinned = self.callers.by_token(asked, exchange.call.pinned_host)
+            pinned = self.callers.by_token(target, exchange.call.pinned_host)
             hosts = () if pinned is None else (pinned,)
-        pools = [(host, self.pools.link(host)) for host in hosts]
+        pools = [(host, self.pools.pool_for(host)) for host in hosts]
         deployed = exchange.deployed
         if deployed is not None and deployed.skipped:
             pools = [(host, pool) for host, pool in pools if host.host_id not in deployed.skipped]
-        return [host for host, pool in pools if pool not in tried and not pool.is_out()]
+        return [host for host, pool in pools if pool not in tried and not pool.is_ejected()]
 
     def table_of(self, exchange: Exchange) -> Snapshot:
         """Return the current routing table for a request, honoring its rollout variant."""
-        return self.snapshot if exchange.side is None else exchange.side.table()
+        return self.snapshot if exchange.variant is None else exchange.variant.table()
 
     def _refresh_upstream(self, exchange: Exchange) -> VirtualHost | None:
         """Update the hosts of the request's upstream. Return it, or None if its app is gone.
 
         A host may have moved, or may have lost its enrollment and must not get requests (1.4).
         """
-        before = exchange.asked
-        if before is None or before is self.own_vhost:
-            return before
-        asked = self.table_of(exchange).app(before.app_id)
-        if asked is not None:
-            exchange.asked = asked if before.upstream is None else asked.part(before.upstream)
-            return exchange.asked
+        previous = exchange.target
+        if previous is None or previous is self.own_vhost:
+            return previous
+        target = self.table_of(exchange).app(previous.app_id)
+        if target is not None:
+            exchange.target = target if previous.upstream is None else target.for_upstream(previous.upstream)
+            return exchange.target
         return None
 
     # ---- sending ----
 
     def _assign(self, exchange: Exchange, pool: ConnectionPool) -> None:
-        """Assign the exchange to a pool. `carry` follows when a connection is free."""
-        exchange.link = pool
+        """Assign the exchange to a pool. `send_on_stream` follows when a connection is free."""
+        exchange.pool = pool
         pool.outstanding += 1
         if exchange.trace is not None:
             exchange.trace.attempts.append((self._loop.time(), pool.host_id or pool.cluster_id))
-        stream = pool.take(exchange)
+        stream = pool.acquire(exchange)
         if stream is not None:
-            self.carry(exchange, stream)
+            self.send_on_stream(exchange, stream)
 
-    def carry(self, exchange: Exchange, stream: UpstreamStream) -> None:
+    def send_on_stream(self, exchange: Exchange, stream: UpstreamStream) -> None:
         """Send the request on a verified connection. From now on, a retry needs `may_retry`."""
         try:
             exchange.upstream = stream
             exchange.sent = _FULL if exchange.request_done else _PARTIAL
             pending, call = exchange.pending, exchange.call
             if exchange.received > PENDING_LIMIT and (call is None or not call.has_body):
-                exchange.whole = False
-            if not exchange.whole:
+                exchange.replayable = False
+            if not exchange.replayable:
                 exchange.pending = None
             if not exchange.request_done:
                 # Resume first, because a write that fills the host's buffer pauses reading again.
                 exchange.downstream.resume_reading()
-            request, asked = exchange.request, exchange.asked
-            assert asked is not None
+            request, target = exchange.request, exchange.target
+            assert target is not None
             if exchange.routed is not None:
-                request = upstreams.changed(exchange, exchange.routed, self.base_domains)
+                request = upstreams.build_upstream_request(exchange, exchange.routed, self.base_domains)
             if exchange.forward is None:
-                if asked.policy.sticky is not None:
-                    request = sticky.for_host(asked.policy.sticky, request)
+                if target.policy.sticky is not None:
+                    request = sticky.for_host(target.policy.sticky, request)
                 if call is not None:
                     request, pending = self.calls.for_host(exchange, request, pending)
             elif (charge := charge_line(exchange)) is not None:
                 lines = [*request.lines, charge]
-                request = request.again(request.method, request.target, request.authority, lines)
+                request = request.copy(request.method, request.target, request.authority, lines)
             if exchange.trace is not None:
-                request = exchange.trace.sent(request)
+                request = exchange.trace.with_traceparent(request)
             stream.send_request(exchange, request, pending)
         except Exception as error:  # the caller may be handling another request
             self._handler.crashed(exchange, error)
@@ -377,15 +377,15 @@ class Router:
         if upstream is not None:
             exchange.upstream = None
             upstream.reset()
-        elif exchange.link is not None:
-            exchange.link.withdraw(exchange)
+        elif exchange.pool is not None:
+            exchange.pool.withdraw(exchange)
 
     def cancel_attempt(self, exchange: Exchange) -> None:
         """Detach the request from its host or peer, so that it can be sent elsewhere."""
         self.drop(exchange)
-        pool = exchange.link
+        pool = exchange.pool
         if pool is not None:
-            exchange.link = None
+            exchange.pool = None
             pool.done(exchange)
         if exchange.sent is not _NONE:
             exchange.pending_size = exchange.received
@@ -406,7 +406,7 @@ class Router:
         elif exchange.call is not None and exchange.call.repeatable:
             kind = RequestKind.INFERENCE
         replay = Replay.IMPOSSIBLE
-        if exchange.whole and not exchange.began:
+        if exchange.replayable and not exchange.response_started:
             uploading = not exchange.request_done and exchange.sent is not _NONE
             replay = Replay.UPLOADING if uploading else Replay.READY
         return may_retry(failure, kind, replay, exchange.track_attempts().tunnel_failures)
@@ -419,30 +419,30 @@ class Router:
 
     def is_overdue(self, exchange: Exchange) -> bool:
         """Return whether the deadline of the response head has passed."""
-        return self._loop.time() + _TIMER_SLACK >= exchange.until
+        return self._loop.time() + _TIMER_SLACK >= exchange.response_deadline
 
     # ---- failures of a connection ----
 
-    def not_connected(self, exchange: Exchange, reason: Reason, moving: bool) -> None:
+    def on_connect_failed(self, exchange: Exchange, reason: Reason, moving: bool) -> None:
         """Try the next host or cluster, because no connection was made and nothing was sent.
 
         Args:
             moving: the host is moving, and the routing table will soon have its new address.
         """
-        if exchange.over:
+        if exchange.ended:
             return
         if exchange.forward is not None:
             self.failed(exchange, reason)
             return
-        pool = exchange.link
+        pool = exchange.pool
         assert pool is not None
-        exchange.link = None
+        exchange.pool = None
         self.exclude(exchange, pool, reason)
         if reason in UNREACHABLE and _is_model_call(exchange):
             self.models.unreachable(exchange, pool)
         attempts = exchange.track_attempts()
         if moving and not attempts.polls_left:
-            attempts.polls_left = _POLLS
+            attempts.polls_left = _MAX_POLLS
         pool.done(exchange)
         self.dispatch(exchange, None)
 
@@ -470,16 +470,16 @@ class Router:
     def exclude(self, exchange: Exchange, pool: ConnectionPool, reason: Reason) -> None:
         """Record that a local host has failed the request, so that it is not chosen again."""
         attempts = exchange.track_attempts()
-        attempts.tried = attempts.tried_and(pool)
+        attempts.tried = attempts.tried_with(pool)
         attempts.failure = attempts.failure or reason
         self._counters.upstream_attempt_failures += 1
 
-    def not_begun(self, exchange: Exchange) -> None:
+    def on_unprocessed(self, exchange: Exchange) -> None:
         """Retry a request that the host has certainly not processed (RFC 9113 8.7).
 
         Usually only the connection ended, so the first retry may go to the same host.
         """
-        pool, attempts = exchange.link, exchange.track_attempts()
+        pool, attempts = exchange.pool, exchange.track_attempts()
         assert pool is not None
         if pool.tunneled:
             _refund_attempt(exchange)
@@ -498,14 +498,14 @@ class Router:
         Returns:
             Whether the request was sent again.
         """
-        pool = exchange.link
+        pool = exchange.pool
         if pool is None or not pool.tunneled:
             return False
         attempts = exchange.track_attempts()
         attempts.tunnel_failures += 1
-        others = self.untried(exchange, attempts.tried_and(pool))
-        has_tunnel = not cast("HostPool", pool).is_out()
-        possible = (has_tunnel or bool(others)) and self._loop.time() < exchange.until
+        others = self.untried_hosts(exchange, attempts.tried_with(pool))
+        has_tunnel = not cast("HostPool", pool).is_ejected()
+        possible = (has_tunnel or bool(others)) and self._loop.time() < exchange.response_deadline
         if not possible or not self.take_retry(exchange, failure, exchange.app_id):
             return False
         self._counters.retries += 1
@@ -528,58 +528,58 @@ class Router:
         if allowed:
             self.dispatch(exchange, None)
         else:
-            self._handler.give_up(exchange, reason)
+            self._handler.fail(exchange, reason)
 
-    def unanswered(self, exchange: Exchange, now: float) -> None:
+    def on_slow_response(self, exchange: Exchange, now: float) -> None:
         """Probe a second host while the first is slow to respond (5.1).
 
         If both are unresponsive, a retry can then skip the second host without waiting.
         """
-        asked = self._refresh_upstream(exchange)
-        hosts = () if asked is None else asked.hosts
+        target = self._refresh_upstream(exchange)
+        hosts = () if target is None else target.hosts
         if len(hosts) > 1 and exchange.request.method in SAFE_METHODS:
-            index = int(_draw() * len(hosts))
-            pool = self.pools.link(hosts[index])
-            if pool is exchange.link:
-                pool = self.pools.link(hosts[index - 1])
-            pool.ask(now)
+            index = int(_random() * len(hosts))
+            pool = self.pools.pool_for(hosts[index])
+            if pool is exchange.pool:
+                pool = self.pools.pool_for(hosts[index - 1])
+            pool.check_liveness(now)
 
-    def fell_silent(self, exchange: Exchange) -> None:
+    def on_unresponsive(self, exchange: Exchange) -> None:
         """Retry a request whose host stopped responding, if that is safe and another host is left.
 
         Otherwise the request keeps waiting, because the host may recover.
         """
         if not self.may_retry(exchange, Failure.SILENT):
             return
-        now, pool, attempts = self._loop.time(), exchange.link, exchange.track_attempts()
+        now, pool, attempts = self._loop.time(), exchange.pool, exchange.track_attempts()
         assert pool is not None
-        since, tried, local = self.pools.lately(now), attempts.tried, exchange.forward is None
+        since, tried, local = self.pools.recent_cutoff(now), attempts.tried, exchange.forward is None
         if local:
-            tried = attempts.tried_and(pool)
-            hosts = self.untried(exchange, tried)
-            hosts = [host for host in hosts if self.pools.link(host).heard > since]
+            tried = attempts.tried_with(pool)
+            hosts = self.untried_hosts(exchange, tried)
+            hosts = [host for host in hosts if self.pools.pool_for(host).last_response > since]
             other = self._choose(exchange, hosts)
         else:
-            other = pool if pool.has_another(since) else None
+            other = pool if pool.has_other_endpoint(since) else None
         possible = other is not None or (local and self._has_next_upstream(exchange))
         if possible and self.take_retry(exchange, Failure.SILENT, exchange.app_id):
             self._counters.retries += 1
             if other is None:
                 pool.failed(exchange.app_id)
-                self._pass_on(exchange)
+                self._fall_back_to_next_upstream(exchange)
             else:
                 attempts.tried = tried
                 self.resend(exchange, other)
         elif (other is None or local) and (
             # For a forwarded request, the sender decides whether to try another cluster.
-            exchange.mark is not None or self._has_next_cluster(exchange, now)
+            exchange.forward_token is not None or self._has_next_cluster(exchange, now)
         ):
             pool.failed(exchange.app_id)
             self.failed(exchange, Reason.UPSTREAM_UNRESPONSIVE)
 
     def _poll_for_host(self, exchange: Exchange) -> None:
         # The request may have moved to another cluster in the meantime.
-        if not exchange.stopped and exchange.link is None and exchange.forward is None:
+        if not exchange.stopped and exchange.pool is None and exchange.forward is None:
             self.dispatch(exchange, None)
 
     def _poll_later(self, exchange: Exchange, poll: Callable[..., None], *arguments: int) -> None:
@@ -587,25 +587,25 @@ class Router:
 
     # ---- responses ----
 
-    def is_answer(self, exchange: Exchange, head: ResponseHead) -> bool:
+    def accept_response(self, exchange: Exchange, head: ResponseHead) -> bool:
         """Return whether to deliver this response. If not, the request was retried or failed."""
         plan = exchange.plan
         if exchange.forward is None:
-            pool, asked = exchange.link, exchange.asked
-            if pool is not None and asked is not None:
+            pool, target = exchange.pool, exchange.target
+            if pool is not None and target is not None:
                 if head.status >= 500:
-                    pool.failed(asked.app_id, answered=True)
+                    pool.failed(target.app_id, answered=True)
                 elif pool.failures:
-                    pool.succeeded(asked.app_id)
-                if head.status == 502 and head.noted and self._app_failed(exchange, pool, head):
+                    pool.succeeded(target.app_id)
+                if head.status == 502 and head.captured and self._app_failed(exchange, pool, head):
                     return False
-            if head.status == 421 and b"epoch=" in head.noted.get(headers.GUARD, b""):
-                self._misplaced(exchange)
+            if head.status == 421 and b"epoch=" in head.captured.get(headers.GUARD, b""):
+                self._on_misdirected(exchange)
                 return False
             if plan is None:
                 return True
             self.end_attempt(exchange, Outcome.ANSWERED, peer_replied=True)
-        elif not self._is_peer_answer(exchange, head):
+        elif not self._accept_peer_response(exchange, head):
             return False
         if plan is not None and plan.attempt is not None and plan.attempt.cluster != plan.intended:
             self._counters.failovers += 1
@@ -614,7 +614,7 @@ class Router:
 
     def _app_failed(self, exchange: Exchange, pool: ConnectionPool, head: ResponseHead) -> bool:
         """Retry the request and return True if a sidecar reports that its app failed."""
-        report = parse(head.noted.get(headers.ANSWER), 502)
+        report = parse(head.captured.get(headers.ANSWER), 502)
         reason = report.failed
         if reason not in _APP_FAILED:
             return False
@@ -627,19 +627,19 @@ class Router:
             self.models.unreachable(exchange, pool)
         if exchange.deployed is None:
             # The app accepts no connections, and the host will soon announce that.
-            pool.failures[exchange.app_id] = FAILURES
+            pool.failures[exchange.app_id] = FAILURE_THRESHOLD
         self._retry_unprocessed(exchange, reason, excluded=pool)
         return True
 
-    def _is_peer_answer(self, exchange: Exchange, head: ResponseHead) -> bool:
-        if not head.noted and head.status < 500:
+    def _accept_peer_response(self, exchange: Exchange, head: ResponseHead) -> bool:
+        if not head.captured and head.status < 500:
             # The common case: the peer reports nothing, and such a status is never retried.
             self.end_attempt(exchange, Outcome.ANSWERED, peer_replied=True)
             return True
         attempts, call = exchange.track_attempts(), exchange.call
         plan = attempts.plan
         assert plan is not None
-        report = parse(head.noted.get(headers.ANSWER), head.status)
+        report = parse(head.captured.get(headers.ANSWER), head.status)
         reason, unsent = report.failed, report.sent == b"none"
         if call is not None and not call.format_name and not report.declined:
             # The peer has charged a request that reached its host, so a retry is free.
@@ -652,7 +652,7 @@ class Router:
             self._counters.directory_epoch_mismatches += 1
         if reason is None:
             outcome = Outcome.FAILED if head.status >= 500 else Outcome.ANSWERED
-            if plan.then(outcome) is not NextAction.NEXT or exchange.began:
+            if plan.next_action(outcome) is not NextAction.NEXT or exchange.response_started:
                 self.end_attempt(exchange, outcome, peer_replied=True)
                 return True
             attempt = self._fail_over(exchange, outcome, Reason.NO_UPSTREAM, peer_replied=True)
@@ -660,8 +660,8 @@ class Router:
         elif self._moves_without_failover(exchange, reason, unsent=unsent):
             return False
         else:
-            if reason in NOBODY and reason is not Reason.SATURATED and _is_model_call(exchange):
-                self.models.unreachable(exchange, exchange.link)
+            if reason in NO_AVAILABLE_HOST and reason is not Reason.SATURATED and _is_model_call(exchange):
+                self.models.unreachable(exchange, exchange.pool)
             attempt = self._next_cluster(exchange, reason, peer_replied=True)
         if attempt is not None:
             self.cancel_attempt(exchange)
@@ -671,10 +671,10 @@ class Router:
             self.cancel_attempt(exchange)  # the call may go on to its next deployment
         # Only the peer knows how much of the request it has sent to a host.
         exchange.sent = _SENT.get(report.sent, exchange.sent)
-        off = OUTCOMES.get(reason) is Outcome.SUSPENDED
-        left = exchange.until - self._loop.time()
-        late = reason is Reason.UPSTREAM_TIMEOUT and left <= _PEER_SLACK
-        as_reported = off or late or (_may_have_run(exchange) and reason in _APP_FAILED)
+        suspended = OUTCOMES.get(reason) is Outcome.SUSPENDED
+        time_left = exchange.response_deadline - self._loop.time()
+        timed_out = reason is Reason.UPSTREAM_TIMEOUT and time_left <= _PEER_SLACK
+        as_reported = suspended or timed_out or (_may_have_run(exchange) and reason in _APP_FAILED)
         self.exhausted(exchange, reason if as_reported else self.error_reason(exchange, reason))
         return False
 
@@ -688,24 +688,24 @@ class Router:
         Returns:
             Whether the request has moved.
         """
-        link = exchange.link
-        if reason in _HOSTLESS and unsent and link is not None and self.peers is not None:
+        pool = exchange.pool
+        if reason in _NO_HOST_REASONS and unsent and pool is not None and self.peers is not None:
             # Another gateway of the same cluster may know a host (4.7).
-            peer = self.peers.link(link.cluster_id)
+            peer = self.peers.get(pool.cluster_id)
             siblings = None if peer is None else peer.had_no_host(exchange)
             if siblings is not None and self.may_retry(exchange, Failure.UNPROCESSED):
                 self.resend(exchange, siblings)
                 return True
-        silent = reason is Reason.UPSTREAM_UNRESPONSIVE
+        unresponsive = reason is Reason.UPSTREAM_UNRESPONSIVE
         if self._has_next_upstream(exchange) and (
-            reason in NOBODY
-            or (silent and self.take_retry(exchange, Failure.SILENT, exchange.app_id))
+            reason in NO_AVAILABLE_HOST
+            or (unresponsive and self.take_retry(exchange, Failure.SILENT, exchange.app_id))
         ):
-            self._pass_on(exchange)
+            self._fall_back_to_next_upstream(exchange)
             return True
         return not unsent and self._falls_back(exchange, reason, peer_replied=True)
 
-    def _misplaced(self, exchange: Exchange) -> None:
+    def _on_misdirected(self, exchange: Exchange) -> None:
         """Handle a refusal by a local host because another cluster owns the app (contract 4.8)."""
         self._counters.misdirected_writes += 1
         allowed = self.may_retry(exchange, Failure.NOT_SERVED)
@@ -713,11 +713,11 @@ class Router:
         self.cancel_attempt(exchange)
         plan = self._failover_plan(exchange) if allowed else None
         if plan is None:
-            self._handler.give_up(exchange, Reason.OWNER_MISMATCH)
+            self._handler.fail(exchange, Reason.OWNER_MISMATCH)
             return
-        if self.ask_for_clusters is not None:
-            self.ask_for_clusters()
-        self._poll_for_owner(exchange, _POLLS)
+        if self.refresh_clusters is not None:
+            self.refresh_clusters()
+        self._poll_for_owner(exchange, _MAX_POLLS)
 
     def _poll_for_owner(self, exchange: Exchange, polls_left: int) -> None:
         """Forward the request as soon as the list of clusters names a peer as the app's owner."""
@@ -725,39 +725,39 @@ class Router:
             return
         plan = exchange.plan
         assert plan is not None
-        attempt = plan.follow(self.view, exchange.until, self._loop.time())
+        attempt = plan.follow(self.view, exchange.response_deadline, self._loop.time())
         if attempt is not None:
             exchange.view = self.view
             self.dispatch(exchange, attempt)
         elif polls_left:
             self._poll_later(exchange, self._poll_for_owner, polls_left - 1)
         else:
-            self._handler.give_up(exchange, Reason.OWNER_MISMATCH)
+            self._handler.fail(exchange, Reason.OWNER_MISMATCH)
 
-    def remember(self, exchange: Exchange, status: int, lines: list[bytes]) -> None:
+    def add_sticky_headers(self, exchange: Exchange, status: int, lines: list[bytes]) -> None:
         """Add the sticky session headers to a host's response (contract 3.7).
 
         A cluster that answers in place of the owner keeps the caller's cookie, because the owner's
         host may still be healthy.
         """
-        asked, mark, plan = exchange.asked, exchange.mark, exchange.plan
-        if mark is not None:
-            owned = mark.kind is TokenKind.AFFINITY
+        target, forward_token, plan = exchange.target, exchange.forward_token, exchange.plan
+        if forward_token is not None:
+            owned = forward_token.kind is TokenKind.AFFINITY
         else:
             owned = plan is None or plan.intended == self._cluster
-        assert asked is not None
-        if exchange.link is None:
+        assert target is not None
+        if exchange.pool is None:
             return  # a buffered error response from a host that the call no longer uses
-        request, host = exchange.request, cast("HostPool", exchange.link)
-        answered = host.host_id, host.key
-        sticky.tag_session(asked, request, answered, lines)
+        request, host = exchange.request, cast("HostPool", exchange.pool)
+        responder = host.host_id, host.key
+        sticky.tag_session(target, request, responder, lines)
         if not owned:
             return
         address = exchange.downstream.client_address
-        scheme = address.caller_scheme(request) if mark is None else mark.scheme
-        routed = exchange.routed is not None or asked.policy.rules is not None
-        routed = routed or (mark is not None and mark.hosts is not None)
-        lines += self.callers.fields(asked, request, answered, status, lines, scheme, routed=routed)
+        scheme = address.caller_scheme(request) if forward_token is None else forward_token.scheme
+        routed = exchange.routed is not None or target.policy.rules is not None
+        routed = routed or (forward_token is not None and forward_token.hosts is not None)
+        lines += self.callers.response_headers(target, request, responder, status, lines, scheme, routed=routed)
 
     # ---- moving to the route's next upstream ----
 
@@ -768,11 +768,11 @@ class Router:
         for the last upstream.
         """
         routed, plan = exchange.routed, exchange.plan
-        if routed is None or not routed.left or (plan is not None and plan.made >= 2):
+        if routed is None or not routed.fallbacks or (plan is not None and plan.attempt_count >= 2):
             return False
         return self.may_retry(exchange, Failure.NOT_SERVED)
 
-    def _pass_on(self, exchange: Exchange) -> None:
+    def _fall_back_to_next_upstream(self, exchange: Exchange) -> None:
         self._counters.upstream_fallbacks += 1
         self.leave_upstream(exchange)
 
@@ -803,19 +803,19 @@ class Router:
         attempts = exchange.track_attempts()
         plan = attempts.plan
         assert plan is not None
-        theirs = peer_replied or reason not in OURS
-        self.end_attempt(exchange, outcome if theirs else None, peer_replied=peer_replied)
+        peer_at_fault = peer_replied or reason not in LOCAL_REASONS
+        self.end_attempt(exchange, outcome if peer_at_fault else None, peer_replied=peer_replied)
         if attempts.failure is None:
             at_peer = exchange.forward is not None and not peer_replied
-            attempts.failure = OF_A_PEER.get(reason, reason) if at_peer else reason
+            attempts.failure = PEER_REASONS.get(reason, reason) if at_peer else reason
             if reason is Reason.NO_UPSTREAM:
                 exchange.detail = _owner_has_no_host(exchange, plan, peer_replied=peer_replied)
-        if plan.then(outcome) is not NextAction.NEXT:
+        if plan.next_action(outcome) is not NextAction.NEXT:
             return None
         sent = exchange.sent is not _NONE and not (peer_replied and reason in NO_HOST)
         unserved = outcome in (Outcome.NOTHING, Outcome.REFUSED)
-        again = self.may_retry(exchange, Failure.NOT_SERVED if unserved else Failure.CLUSTER_FAILED)
-        attempt = plan.next(self._loop.time(), again=again, sent=sent)
+        retryable = self.may_retry(exchange, Failure.NOT_SERVED if unserved else Failure.CLUSTER_FAILED)
+        attempt = plan.next(self._loop.time(), replayable=retryable, sent=sent)
         if attempt is not None and sent:
             self._counters.retries += 1
         return attempt
@@ -826,32 +826,32 @@ class Router:
         Returns:
             None if the request may not go to other clusters.
         """
-        attempts, view, asked = exchange.track_attempts(), exchange.view, exchange.asked
+        attempts, view, target = exchange.track_attempts(), exchange.view, exchange.target
         if attempts.plan is not None:
             return attempts.plan
-        if view is None or view.mode is Mode.NONE or exchange.mark is not None:
+        if view is None or view.mode is Mode.NONE or exchange.forward_token is not None:
             return None
-        if asked is None or asked is self.own_vhost or asked.outside:
+        if target is None or target is self.own_vhost or target.external:
             return None
         deployed = exchange.deployed
         pinned = exchange.call is not None and exchange.call.pinned_host is not None
         if pinned or (deployed is not None and not deployed.remote):
             return None
         plan = self._new_plan(exchange, view)
-        made = exchange.link is not None or attempts.tried is not None
-        plan.after_local(exchange.until, made=made)
+        attempted = exchange.pool is not None or attempts.tried is not None
+        plan.after_local(exchange.response_deadline, attempted=attempted)
         return plan
 
     def _has_next_cluster(self, exchange: Exchange, now: float) -> bool:
         """Return whether a read could fail over to another cluster now."""
         plan = self._failover_plan(exchange)
-        again = self.may_retry(exchange, Failure.CLUSTER_FAILED)
-        return plan is not None and plan.others(now, again=again, sent=exchange.sent is not _NONE)
+        retryable = self.may_retry(exchange, Failure.CLUSTER_FAILED)
+        return plan is not None and plan.has_next(now, replayable=retryable, sent=exchange.sent is not _NONE)
 
     def _should_fail_over(self, exchange: Exchange) -> bool:
         """Return whether a read has waited on unresponsive hosts long enough to fail over."""
         now = self._loop.time()
-        if exchange.started > self.pools.lately(now):
+        if exchange.started > self.pools.recent_cutoff(now):
             return False
         return exchange.request.method in SAFE_METHODS and self._has_next_cluster(exchange, now)
 
@@ -862,7 +862,7 @@ class Router:
         if _is_model_call(exchange):
             self.models.exhausted(exchange, reason, detail)
         else:
-            self._handler.give_up(exchange, reason, detail)
+            self._handler.fail(exchange, reason, detail)
 
     def error_reason(self, exchange: Exchange, reason: Reason) -> Reason:
         """Return the reason for an error response when no host or cluster is left.
@@ -875,7 +875,7 @@ class Router:
             reason = Reason.UPSTREAM_TIMEOUT
         elif first is not None and not exchange.status and not _may_have_run(exchange):
             return first
-        return reason if exchange.forward is None else OF_A_PEER.get(reason, reason)
+        return reason if exchange.forward is None else PEER_REASONS.get(reason, reason)
 
     def end_attempt(
         self, exchange: Exchange, outcome: Outcome | None, *, peer_replied: bool = False
@@ -886,9 +886,9 @@ class Router:
             outcome: None if the result says nothing about the peer, as when the client left.
         """
         plan = exchange.plan
-        if plan is None or not plan.under_way:
+        if plan is None or not plan.in_flight:
             return
-        if plan.end(outcome, self._loop.time(), spoke=peer_replied):
+        if plan.end(outcome, self._loop.time(), responded=peer_replied):
             assert plan.attempt is not None
             self._counters.peer_circuit_opens += 1
             _log.warning(
@@ -904,7 +904,7 @@ def _owner_has_no_host(exchange: Exchange, plan: RetryPlan, *, peer_replied: boo
     attempt, view = plan.attempt, exchange.view
     if attempt is None or view is None or not view.affinity:
         return ""
-    reported = peer_replied or attempt.place is Place.LOCAL
+    reported = peer_replied or attempt.target is AttemptTarget.LOCAL
     if not reported or view.owner(exchange.app_id) != attempt.cluster:
         return ""
     return f"cluster {attempt.cluster} owns this app and has no healthy host for it"

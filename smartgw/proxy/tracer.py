@@ -8,19 +8,19 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from smartgw.base.http_client import GivenAddresses
-from smartgw.base.telemetry.traces import Trace, attributes, read_parent
+from smartgw.base.http_client import DelegatingResolver
+from smartgw.base.telemetry.traces import Trace, attributes, parse_traceparent
 from smartgw.proxy.log_line import TARGET, Entry
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
-MOST_WAITING: Final = 2_048
+MAX_QUEUED_TRACES: Final = 2_048
 """Maximum requests queued for export. When the queue is full, the oldest are dropped."""
-AT_ONCE: Final = 256
-SECONDS: Final = 2.0
+EXPORT_BATCH_SIZE: Final = 256
+EXPORT_INTERVAL_SECONDS: Final = 2.0
 """Seconds between exports to the collector."""
 TIMEOUT: Final = 10.0
 
@@ -32,13 +32,13 @@ class Tracer:
 
     def __init__(self, settings: "Settings") -> None:
         self._url = settings.traces.url or ""
-        self._share = settings.traces.sample_rate
+        self._sample_rate = settings.traces.sample_rate
         self._resource = {
             "service.name": "smartgw",
             "service.namespace": settings.cluster,
             "service.instance.id": settings.gateway,
         }
-        self._waiting: deque[tuple[Trace, Entry]] = deque(maxlen=MOST_WAITING)
+        self._waiting: deque[tuple[Trace, Entry]] = deque(maxlen=MAX_QUEUED_TRACES)
         self._task: asyncio.Task[None] | None = None
         self._resolver = CachingResolver()
 
@@ -49,19 +49,19 @@ class Tracer:
     async def stop(self) -> None:
         """Stop exporting and discard any queued spans."""
         if self._task is not None:
-            await end(self._task)
+            await cancel_and_wait(self._task)
 
-    def sample(self, sent: bytes | None, *, forwarded: bool) -> Trace | None:
+    def sample(self, traceparent: bytes | None, *, forwarded: bool) -> Trace | None:
         """Return the request's trace, or None if it is not sampled.
 
         A forwarded request without a `traceparent` header was not sampled by the first gateway, so
         it is not sampled here either.
         """
-        parent = None if sent is None else read_parent(sent)
+        parent = None if traceparent is None else parse_traceparent(traceparent)
         if parent is not None:
             trace_id, span, sampled = parent
             return Trace(trace_id, span, random.getrandbits(64)) if sampled else None
-        if forwarded or random.random() >= self._share:
+        if forwarded or random.random() >= self._sample_rate:
             return None
         return Trace(f"{random.getrandbits(128) | 1:032x}", "", random.getrandbits(64))
 
@@ -74,16 +74,16 @@ class Tracer:
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(total=TIMEOUT)
-        connector = aiohttp.TCPConnector(resolver=GivenAddresses(self._resolver.resolve))
+        connector = aiohttp.TCPConnector(resolver=DelegatingResolver(self._resolver.resolve))
         failing = False
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             while True:
-                await asyncio.sleep(SECONDS if failing or len(self._waiting) < AT_ONCE else 0)
+                await asyncio.sleep(EXPORT_INTERVAL_SECONDS if failing or len(self._waiting) < EXPORT_BATCH_SIZE else 0)
                 if not self._waiting:
                     continue
                 try:
-                    body, fields = self._body(), {"Content-Type": "application/json"}
-                    async with session.post(self._url, data=body, headers=fields) as response:
+                    body, headers = self._body(), {"Content-Type": "application/json"}
+                    async with session.post(self._url, data=body, headers=headers) as response:
                         response.raise_for_status()
                 except (aiohttp.ClientError, OSError, TimeoutError) as error:
                     if not failing:
@@ -99,18 +99,18 @@ class Tracer:
     def _body(self) -> bytes:
         offset = time.time() - time.monotonic()
         spans: list[Any] = []
-        for _ in range(min(len(self._waiting), AT_ONCE)):
+        for _ in range(min(len(self._waiting), EXPORT_BATCH_SIZE)):
             trace, entry = self._waiting.popleft()
             started, duration = entry[:2]
-            spans += trace.spans(started, started + duration, _facts(entry), offset)
+            spans += trace.spans(started, started + duration, _span_attributes(entry), offset)
         resource = {"attributes": attributes(self._resource)}
-        scoped = [{"scope": {"name": "smartgw"}, "spans": spans}]
+        scope_spans = [{"scope": {"name": "smartgw"}, "spans": spans}]
         return json.dumps(
-            {"resourceSpans": [{"resource": resource, "scopeSpans": scoped}]}
+            {"resourceSpans": [{"resource": resource, "scopeSpans": scope_spans}]}
         ).encode()
 
 
-def _facts(entry: Entry) -> dict[str, Any]:
+def _span_attributes(entry: Entry) -> dict[str, Any]:
     """Return a request's span attributes, limited to data that the access log includes."""
     return {
         "http.request.method": entry[3].decode("latin-1"),

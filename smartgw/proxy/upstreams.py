@@ -7,11 +7,11 @@ from typing import Final, cast
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky
 from smartgw.proxy.plugins.header_syntax import escape_path
-from smartgw.proxy.plugins.headers import FieldChanges, change_request
+from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.rewrite import placeholder_value
 from smartgw.routing.policy import AppState, StickyBy
-from smartgw.routing.rules.document import HOSTS, OtherApp
-from smartgw.routing.rules.paths import behind
+from smartgw.routing.rules.document import HOSTS, AppUpstream
+from smartgw.routing.rules.paths import path_after
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.rules.weights import upstreams_of
 from smartgw.routing.snapshot import Snapshot, VirtualHost
@@ -21,7 +21,7 @@ from smartgw.transport.headers import first_value
 from smartgw.transport.upstream.pool import HostPool
 from smartgw_hosts.http.heads import RequestHead
 
-OFF: Final = {
+INACTIVE_REASONS: Final = {
     AppState.SUSPENDED: Reason.APP_SUSPENDED,
     AppState.RETIRED: Reason.APP_RETIRED,
     AppState.UNREADABLE: Reason.NOT_READY,
@@ -37,29 +37,29 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
     Returns:
         The reason why the request cannot be sent to any upstream, or None.
     """
-    found, vhost = routed.found, exchange.vhost
+    match, vhost = routed.found, exchange.vhost
     assert vhost is not None
-    if found is None:
-        routed.left = [HOSTS]
+    if match is None:
+        routed.fallbacks = [HOSTS]
     else:
-        route = found.route
-        if route.strip_path and routed.target is None and not _announce_prefix(exchange, routed):
+        route = match.route
+        if route.strip_path and routed.target is None and not _set_forwarded_prefix(exchange, routed):
             return Reason.HEADERS_TOO_LARGE
         routed.target = target_of(exchange, routed)
         if len(route.to) == 1:
-            routed.left = [route.to[0][0]]
+            routed.fallbacks = [route.to[0][0]]
         else:
-            caller, routed.caller = known_as(exchange, vhost)
-            routed.left = [*upstreams_of(route.to, vhost.app_id, route.name, caller)]
-            if len(routed.left) > 1:
+            caller, routed.caller = split_identity(exchange, vhost)
+            routed.fallbacks = [*upstreams_of(route.to, vhost.app_id, route.name, caller)]
+            if len(routed.fallbacks) > 1:
                 # Fail over to other clusters only after trying every upstream in its own cluster.
-                routed.left.append(routed.left[0])
+                routed.fallbacks.append(routed.fallbacks[0])
     # Reserved paths must never reach a host (3.1), even as the result of a rewrite.
     reserved = routed.target is not None and is_reserved(routed.target)
     return Reason.RESERVED_PATH if reserved else None
 
 
-def _announce_prefix(exchange: Exchange, routed: Routed) -> bool:
+def _set_forwarded_prefix(exchange: Exchange, routed: Routed) -> bool:
     """Put the prefix that `strip_path` removes in X-Forwarded-Prefix, unless a rule decides it.
 
     Returns:
@@ -79,54 +79,54 @@ def _announce_prefix(exchange: Exchange, routed: Routed) -> bool:
     if len(value) > _MAX_PREFIX_BYTES:
         return False
     line = b"X-Forwarded-Prefix: " + value
-    change_request(exchange, routed, FieldChanges(frozenset((_PREFIX,)), [], [line]))
+    change_request(exchange, routed, HeaderChanges(frozenset((_PREFIX,)), [], [line]))
     return True
 
 
 def target_of(exchange: Exchange, routed: Routed) -> bytes | None:
     """Return the target after plugins and `strip_path`, or None if it is unchanged."""
-    found = routed.found
+    match = routed.found
     target = exchange.request.target
-    if routed.target is not None or found is None or not found.route.strip_path or target == b"*":
+    if routed.target is not None or match is None or not match.route.strip_path or target == b"*":
         return routed.target
-    path, question, query = target.partition(b"?")
-    return behind(path, found.matched_segments) + question + query
+    path, separator, query = target.partition(b"?")
+    return path_after(path, match.matched_segments) + separator + query
 
 
-def following(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:
+def next_upstream(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:
     """Return the next available upstream, or the reason why none is left.
 
     `vhost` is the app whose rules define the upstreams.
     """
     failure: Reason | None = None
-    while routed.left:
-        routed.upstream = routed.left.pop(0)
-        found = _find(routed, vhost, snapshot)
-        if isinstance(found, VirtualHost):
-            return found
-        failure = found
+    while routed.fallbacks:
+        routed.upstream = routed.fallbacks.pop(0)
+        upstream = _resolve_upstream(routed, vhost, snapshot)
+        if isinstance(upstream, VirtualHost):
+            return upstream
+        failure = upstream
     return failure or Reason.NO_UPSTREAM
 
 
-def _find(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:
+def _resolve_upstream(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:
     if routed.deployed is not None:
         return snapshot.app(routed.deployed.app_id) or Reason.NO_UPSTREAM
-    name, rules, found = routed.upstream, vhost.policy.rules, routed.found
+    name, rules, match = routed.upstream, vhost.policy.rules, routed.found
     if name == HOSTS:
-        if rules is None or found is None or found.route.name not in rules.others:
+        if rules is None or match is None or match.route.name not in rules.others:
             return vhost
-        return vhost.part(rules.others[found.route.name])
+        return vhost.for_upstream(rules.others[match.route.name])
     upstream = None if rules is None else rules.upstreams.get(name)
     if upstream is None:
         return Reason.UNRESOLVED_UPSTREAM
-    if not isinstance(upstream, OtherApp):
-        return vhost.part(upstream)
+    if not isinstance(upstream, AppUpstream):
+        return vhost.for_upstream(upstream)
     other = snapshot.app(upstream.app_id)
     if other is None and not snapshot.complete:
         return Reason.NOT_READY
     if other is None or other.tenant != vhost.tenant or other.policy.catalog_only:
         return Reason.UNRESOLVED_UPSTREAM
-    return OFF.get(other.policy.state, other)
+    return INACTIVE_REASONS.get(other.policy.state, other)
 
 
 def is_owned(exchange: Exchange) -> bool:
@@ -134,45 +134,45 @@ def is_owned(exchange: Exchange) -> bool:
 
     External URLs and model-serving apps have no owner (13.17).
     """
-    outside = exchange.asked is not None and exchange.asked.outside
-    return not outside and exchange.deployed is None
+    external = exchange.target is not None and exchange.target.external
+    return not external and exchange.deployed is None
 
 
-def changed(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> RequestHead:
+def build_upstream_request(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> RequestHead:
     """Return the request to send upstream (15.11). `bases` are the base domains."""
-    request, found, asked = exchange.request, routed.found, exchange.asked
-    assert asked is not None
+    request, match, target_vhost = exchange.request, routed.found, exchange.target
+    assert target_vhost is not None
     if (deployed := routed.deployed) is not None:
-        told = deployed.lines if exchange.forward is None else [deployed.link_line]
-        lines = [*request.lines, *told]
-        request = request.again(request.method, request.target, request.authority, lines)
-    url = cast("HostPool", exchange.link).url if asked.outside else None
+        deployment_lines = deployed.lines if exchange.forward is None else [deployed.link_line]
+        lines = [*request.lines, *deployment_lines]
+        request = request.copy(request.method, request.target, request.authority, lines)
+    url = cast("HostPool", exchange.pool).url if target_vhost.external else None
     target = request.target if routed.target is None else routed.target
-    keeps = None if found is None else found.route.preserve_host
+    preserve_host = None if match is None else match.route.preserve_host
     host = b""
     if url is not None:
         if target != b"*":
             target = url.path.encode() + target
-        if not keeps:
-            host = (cast("HostPool", exchange.link).host_header or url.authority).encode()
-        if asked.policy.networks is not None:
-            lines = [*request.lines, cast("HostPool", exchange.link).pools.dialer.tenant_via]
-            request = request.again(request.method, request.target, request.authority, lines)
-    elif keeps is False:
+        if not preserve_host:
+            host = (cast("HostPool", exchange.pool).host_header or url.authority).encode()
+        if target_vhost.policy.networks is not None:
+            lines = [*request.lines, cast("HostPool", exchange.pool).pools.dialer.tenant_via]
+            request = request.copy(request.method, request.target, request.authority, lines)
+    elif preserve_host is False:
         # The client's base domain, or the first one for a custom domain.
         domain = exchange.hostname.partition(b".")[2]
-        host = asked.hostname(domain if domain in bases else bases[0])
+        host = target_vhost.hostname(domain if domain in bases else bases[0])
     if target[:1] not in (b"/", b"*"):
         target = b"/" + target
     if not host or host == request.authority:
         if target == request.target:
             return request
-        return request.again(request.method, target, request.authority, request.lines)
+        return request.copy(request.method, target, request.authority, request.lines)
     lines = [b"Host: " + host if line[:5].lower() == b"host:" else line for line in request.lines]
-    return request.again(request.method, target, host, lines)
+    return request.copy(request.method, target, host, lines)
 
 
-def fields(exchange: Exchange, status: int, lines: list[bytes]) -> list[bytes]:
+def caller_cookie_headers(exchange: Exchange, status: int, lines: list[bytes]) -> list[bytes]:
     """Return the cookie header that pins a new caller to its upstream or variant, if any.
 
     `status` and `lines` come from the response.
@@ -184,22 +184,22 @@ def fields(exchange: Exchange, status: int, lines: list[bytes]) -> list[bytes]:
     return sticky.caller_cookie(cookie, status, lines, scheme)
 
 
-def known_as(exchange: Exchange, vhost: VirtualHost) -> tuple[str, bytes | None]:
+def split_identity(exchange: Exchange, vhost: VirtualHost) -> tuple[str, bytes | None]:
     """Return the caller key for traffic splits and rollouts (15.12), and any new cookie."""
-    known = vhost.policy.sticky
-    if known is not None and exchange.consumer is None:
-        named = sticky.identity_of(known, exchange.request)
+    affinity = vhost.policy.sticky
+    if affinity is not None and exchange.consumer is None:
+        identity = sticky.identity_of(affinity, exchange.request)
         cookie: bytes | None = None
-        if named is None and known.by is StickyBy.COOKIE and not known.name:
+        if identity is None and affinity.by is StickyBy.COOKIE and not affinity.name:
             # The new cookie already applies to the request that creates it.
-            named = cookie = _new_cookie(exchange) or secrets.token_urlsafe(12).encode()
-        if named:
-            return named.decode(errors="surrogateescape"), cookie
+            identity = cookie = _new_cookie(exchange) or secrets.token_urlsafe(12).encode()
+        if identity:
+            return identity.decode(errors="surrogateescape"), cookie
     return exchange.caller, None
 
 
 def _new_cookie(exchange: Exchange) -> bytes | None:
-    routed, side = exchange.routed, exchange.side
-    if side is not None and side.cookie is not None:
-        return side.cookie
+    routed, variant = exchange.routed, exchange.variant
+    if variant is not None and variant.cookie is not None:
+        return variant.cookie
     return None if routed is None else routed.caller

@@ -12,7 +12,7 @@ from smartgw.routing.model_catalog import Catalog, ModelPrice
 CALLER_KINDS: Final = ("anyone", "keys", "sessions")
 MAX_TEXT: Final = 256
 """Maximum length of an issuer, role, subject or model name."""
-CAPS: Final = range(1, 10_000_001)
+OUTPUT_TOKEN_RANGE: Final = range(1, 10_000_001)
 """The valid range of a call's output token limit."""
 THOUSANDTHS: Final = 1_000
 
@@ -54,8 +54,8 @@ class UnitBudgets:
     smallest: int | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        known = [units for units in (self.app, self.caller, self.day) if units is not None]
-        object.__setattr__(self, "smallest", min(known, default=None))
+        capacities = [units for units in (self.app, self.caller, self.day) if units is not None]
+        object.__setattr__(self, "smallest", min(capacities, default=None))
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class TokenWeights:
 
 
 @dataclass(frozen=True, slots=True)
-class LlmTerms:
+class LlmPolicy:
     """How model calls are parsed and priced (contract 14.10 to 14.14).
 
     Attributes:
@@ -93,14 +93,14 @@ class LlmTerms:
 
 
 LLM_BUDGETS: Final = UnitBudgets(1_000_000, 250_000)
-LLM_BODY: Final = 32 << 20
-LLM_HEAD: Final = 600
-LLM_GAP: Final = 300
+LLM_MAX_BODY_BYTES: Final = 32 << 20
+LLM_RESPONSE_TIMEOUT: Final = 600
+LLM_IDLE_TIMEOUT: Final = 300
 """Default response and idle timeouts of a model app, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
-class AppTerms:
+class AccessPolicy:
     """Who may call an app, and what that costs.
 
     Attributes:
@@ -120,16 +120,16 @@ class AppTerms:
     protocol: AppProtocol = AppProtocol.HTTP
     budget: UnitBudgets | None = None
     max_body: int | None = None
-    llm: LlmTerms | None = None
+    llm: LlmPolicy | None = None
     catalog: Catalog | None = None
     public: bool = False
-    asks: bool = field(init=False)
+    checks_credentials: bool = field(init=False)
     """Whether the gateway, rather than the app, checks credentials."""
     is_free: bool = field(init=False)
     """Whether calls are unmetered and unrestricted."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "asks", bool(self.keys or self.sessions or self.issuers))
+        object.__setattr__(self, "checks_credentials", bool(self.keys or self.sessions or self.issuers))
         unbounded = self.budget is None and self.max_body is None
         object.__setattr__(self, "is_free", unbounded and self.protocol is AppProtocol.HTTP)
 
@@ -139,7 +139,7 @@ class AppTerms:
         return self.internal or not self.anyone
 
 
-OPEN: Final = AppTerms()
+OPEN_ACCESS: Final = AccessPolicy()
 """The default policy, which lets anyone call the app."""
 
 

@@ -4,14 +4,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from smartgw.base.errors import Reason
-from smartgw.base.telemetry.traffic_counts import SideKey
+from smartgw.base.telemetry.traffic_counts import VariantKey
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class Canary:
     """The new rules of a rollout, and the share of callers that get them here (contract 16.10).
 
     Attributes:
@@ -26,12 +26,12 @@ class Trial:
     step: int
     share: int
     apps: tuple[AppUpdate, ...]
-    gone: tuple[str, ...]
+    deleted: tuple[str, ...]
     platform: PlatformUpdate | None
 
 
 @dataclass(frozen=True, slots=True)
-class RolloutSide:
+class RolloutVariant:
     """The old or the new rules, chosen once per request (contract 16.7, 16.10).
 
     Attributes:
@@ -45,5 +45,5 @@ class RolloutSide:
     table: Callable[[], Snapshot]
     platform: tuple[PluginEntry, ...] | None
     cookie: bytes | None
-    keys: Sequence[SideKey]
-    count: Callable[[Sequence[SideKey], int, Reason | None], None]
+    keys: Sequence[VariantKey]
+    count: Callable[[Sequence[VariantKey], int, Reason | None], None]

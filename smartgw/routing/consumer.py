@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import quote
 
 from smartgw.base.errors import Reason
-from smartgw.routing.access_policy import AppTerms, IssuerRule, UnitBudgets
+from smartgw.routing.access_policy import AccessPolicy, IssuerRule, UnitBudgets
 from smartgw_hosts.protocol.enrollment import allows
 
 _ALL_MODELS: Final = ("*",)
@@ -47,8 +47,8 @@ class Consumer:
     text: str = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        issuer = f";issuer={_item(self.issuer)}" if self.issuer else ""
-        line = f"x-smartgw-caller: {self.kind.value};id={_item(self.name)}{issuer}"
+        issuer = f";issuer={_structured_string(self.issuer)}" if self.issuer else ""
+        line = f"x-smartgw-caller: {self.kind.value};id={_structured_string(self.name)}{issuer}"
         object.__setattr__(self, "line", line.encode())
         object.__setattr__(self, "text", f"{self.issuer} {self.name}" if self.issuer else self.name)
 
@@ -69,18 +69,18 @@ class ValidCredential:
         signer: the `IssuerKey.material` of that key.
     """
 
-    __slots__ = ("digest", "ends", "issuer", "kid", "signer")
+    __slots__ = ("digest", "expires_at", "issuer", "kid", "signer")
 
     def __init__(
         self,
-        ends: float | None,
+        expires_at: float | None,
         *,
         digest: str = "",
         issuer: str = "",
         kid: str | None = None,
         signer: str = "",
     ) -> None:
-        self.ends = ends
+        self.expires_at = expires_at
         self.digest = digest
         self.issuer = issuer
         self.kid = kid
@@ -111,24 +111,24 @@ def rule_for(
     return None
 
 
-def may_ask(consumer: Consumer | None, model: str) -> bool:
+def may_use_model(consumer: Consumer | None, model: str) -> bool:
     """Return whether a caller may ask for a model (contract 14.9)."""
     return consumer is None or allows(consumer.models, model)
 
 
-def is_for(terms: AppTerms, consumer: Consumer | None) -> bool:
+def accepts_consumer(access: AccessPolicy, consumer: Consumer | None) -> bool:
     """Return whether an app accepts a consumer that another gateway has authenticated."""
-    if terms.anyone or consumer is None:
-        return terms.anyone
+    if access.anyone or consumer is None:
+        return access.anyone
     if consumer.kind is ConsumerKind.KEY:
-        return terms.keys
+        return access.keys
     if consumer.kind is ConsumerKind.SESSION:
-        return terms.sessions
+        return access.sessions
     roles = frozenset((consumer.role,))
-    return rule_for(terms.issuers, consumer.issuer, consumer.name, roles) is not None
+    return rule_for(access.issuers, consumer.issuer, consumer.name, roles) is not None
 
 
-def _item(text: str) -> str:
+def _structured_string(text: str) -> str:
     """Encode text as a structured field String (RFC 9651 3.3.3) or Display String (3.3.8)."""
     if text.isascii() and text.isprintable():
         escaped = text.replace("\\", "\\\\").replace('"', '\\"')

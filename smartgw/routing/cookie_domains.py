@@ -23,22 +23,22 @@ class ParentDomains:
         """Undo `add`."""
         self._count(tenant or DEFAULT_TENANT, hostnames, -1)
 
-    def has_others(self, domain: bytes, tenant: str) -> bool:
+    def has_other_tenants(self, domain: bytes, tenant: str) -> bool:
         """Return whether another tenant has a hostname below a domain; O(1)."""
-        own = self._by_tenant.get(tenant or DEFAULT_TENANT)
-        return self._total.get(domain, 0) > (0 if own is None else own.get(domain, 0))
+        tenant_counts = self._by_tenant.get(tenant or DEFAULT_TENANT)
+        return self._total.get(domain, 0) > (0 if tenant_counts is None else tenant_counts.get(domain, 0))
 
     def _count(self, tenant: str, hostnames: Iterable[bytes], step: int) -> None:
-        own = self._by_tenant.setdefault(tenant, {})
+        tenant_counts = self._by_tenant.setdefault(tenant, {})
         for hostname in hostnames:
             domain = hostname.partition(b".")[2]
             # Browsers reject cookies for top-level domains.
             while b"." in domain:
-                for counts in (self._total, own):
+                for counts in (self._total, tenant_counts):
                     if count := counts.get(domain, 0) + step:
                         counts[domain] = count
                     else:
                         del counts[domain]
                 domain = domain.partition(b".")[2]
-        if not own:
+        if not tenant_counts:
             del self._by_tenant[tenant]

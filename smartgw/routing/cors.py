@@ -5,7 +5,7 @@ from functools import lru_cache
 from typing import Final
 
 from smartgw.routing.policy import AppPolicy
-from smartgw_hosts.http.syntax import is_token, members
+from smartgw_hosts.http.syntax import is_token, split_header_list
 
 MAX_AGE: Final = 600
 """Seconds for which browsers cache a preflight; fixed (contract 3.9)."""
@@ -39,12 +39,12 @@ _CREDENTIALS: Final = b"Access-Control-Allow-Credentials: true"
 _EXPOSED: Final = b"Access-Control-Expose-Headers: " + b", ".join(EXPOSED)
 _MAX_NAMES_BYTES = 4_096
 """Maximum size of the requested header names in a preflight."""
-_MAX_VARIED = 64
+_MAX_VARY_NAMES = 64
 """Maximum header names in a Vary line that can be extended; otherwise a second line is added."""
 _NAMES = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+(?:[ \t]*,[ \t]*[!#$%&'*+.^_`|~0-9A-Za-z-]+)*\Z")
 
 
-def is_apps_own(policy: AppPolicy) -> bool:
+def app_handles_cors(policy: AppPolicy) -> bool:
     """Return whether the app handles CORS itself. It does so unless its policy lists origins."""
     return policy.cors_passthrough or not policy.origins
 
@@ -77,16 +77,16 @@ def preflight(policy: AppPolicy, origin: bytes, method: bytes, names: bytes) -> 
     return lines
 
 
-def of_ours(policy: AppPolicy, origin: bytes | None) -> list[bytes]:
+def gateway_error_headers(policy: AppPolicy, origin: bytes | None) -> list[bytes]:
     """Return the CORS headers for a gateway error response.
 
     The policy's origins apply even if the app handles CORS itself, because the app does not see
     these responses.
     """
-    return [VARY, *_shared(policy, origin)]
+    return [VARY, *_allow_headers(policy, origin)]
 
 
-def complete(
+def apply_policy(
     policy: AppPolicy, origin: bytes | None, lines: list[bytes], marked: list[int]
 ) -> None:
     """Replace the CORS headers of an app's response with those from its policy.
@@ -95,7 +95,7 @@ def complete(
         lines: the response's header lines, modified in place.
         marked: ascending indexes that include all Vary and Access-Control-* lines.
     """
-    if is_apps_own(policy):
+    if app_handles_cors(policy):
         return
     if not marked or not _extend_vary(lines, marked):
         lines.append(VARY)
@@ -103,10 +103,10 @@ def complete(
     if marked:
         exposed = _exposed(lines, marked)
         remove(policy, lines, marked)
-    lines += _shared(policy, origin, exposed)
+    lines += _allow_headers(policy, origin, exposed)
 
 
-def _shared(policy: AppPolicy, origin: bytes | None, exposed: bytes = b"") -> list[bytes]:
+def _allow_headers(policy: AppPolicy, origin: bytes | None, exposed: bytes = b"") -> list[bytes]:
     """Return the headers that let this origin read a response, if it is allowed to."""
     if origin is None or not allows(policy, origin):
         return []
@@ -116,8 +116,8 @@ def _shared(policy: AppPolicy, origin: bytes | None, exposed: bytes = b"") -> li
 def _exposed(lines: list[bytes], marked: list[int]) -> bytes:
     """Return the header names that the app itself exposes, each preceded by a comma."""
     names = b""
-    for place in marked:
-        name, _, value = lines[place].partition(b":")
+    for index in marked:
+        name, _, value = lines[index].partition(b":")
         if name.lower() == b"access-control-expose-headers":
             value = value.strip(b" \t")
             if _NAMES.match(value):
@@ -130,11 +130,11 @@ def remove(policy: AppPolicy, lines: list[bytes], marked: list[int]) -> None:
 
     See `apply_policy` for `marked`.
     """
-    if is_apps_own(policy):
+    if app_handles_cors(policy):
         return
-    for place in reversed(marked):
-        if lines[place][:15].lower() == b"access-control-":
-            del lines[place]
+    for index in reversed(marked):
+        if lines[index][:15].lower() == b"access-control-":
+            del lines[index]
 
 
 def _extend_vary(lines: list[bytes], marked: list[int]) -> bool:
@@ -143,14 +143,14 @@ def _extend_vary(lines: list[bytes], marked: list[int]) -> bool:
     A line with `*` stays unchanged, because some caches recognize only a lone `*`.
     """
     last, extended = -1, None
-    for place in marked:
-        line = lines[place]
+    for index in marked:
+        line = lines[index]
         if line[:5].lower() == b"vary:":
             with_origin = _with_origin(line)
             if with_origin == line:
                 return True
             if with_origin is not None:
-                last, extended = place, with_origin
+                last, extended = index, with_origin
     if extended is None:
         return False
     lines[last] = extended
@@ -161,9 +161,9 @@ def _extend_vary(lines: list[bytes], marked: list[int]) -> bool:
 def _with_origin(line: bytes) -> bytes | None:
     """Return a Vary line that includes Origin, or None if it has `*` or too many names."""
     value = line[5:].strip(b" \t")
-    names = members(value.lower(), _MAX_VARIED + 1)
+    names = split_header_list(value.lower(), _MAX_VARY_NAMES + 1)
     if b"origin" in names:
         return line
-    if b"*" in names or len(names) > _MAX_VARIED:
+    if b"*" in names or len(names) > _MAX_VARY_NAMES:
         return None
     return line + b", Origin" if value else VARY

@@ -4,10 +4,10 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from smartgw_hosts.http.syntax import members, name_as_read
+from smartgw_hosts.http.syntax import split_header_list, normalize_header_name
 
 AUTHORIZATION: Final = b"authorization"
-FIELDS: Final = frozenset((AUTHORIZATION, b"x-api-key", b"api-key"))
+CREDENTIAL_HEADERS: Final = frozenset((AUTHORIZATION, b"x-api-key", b"api-key"))
 SUBPROTOCOLS: Final = b"sec-websocket-protocol"
 COOKIE: Final = b"cookie"
 SUBPROTOCOL: Final = b"smartgw."
@@ -19,13 +19,13 @@ _OFFERED: Final = re.compile(rb"smartgw\.([0-9A-Za-z._~+/-]+=*)")
 # Also matches mistyped keys, which are just as sensitive.
 _KEY_TEXT: Final = re.compile(rb"sgw_[0-9a-z]{12}_", re.IGNORECASE)
 _SECRET: Final = re.compile(rb"(sgw_[0-9a-z]{12}_)[0-9A-Za-z]+")
-_SHORTEST_KEY: Final = 49
+_MIN_KEY_LENGTH: Final = 49
 """Minimum number of characters up to the end of a key's secret."""
 _MAX_SUBPROTOCOLS: Final = 64
 _MAX_COOKIES: Final = 256
 
 
-class ShownCredential:
+class PresentedCredential:
     """The credentials presented in a request.
 
     Attributes:
@@ -54,46 +54,46 @@ class ShownCredential:
         self.credential = credential
 
 
-def shown(lines: Sequence[bytes], cookies: Collection[bytes] = ()) -> ShownCredential:
+def extract_credential(lines: Sequence[bytes], cookies: Collection[bytes] = ()) -> PresentedCredential:
     """Extract the credentials that the gateway handles from a request's headers.
 
     `cookies` contains the issuers' cookie names. Apps cannot distinguish `X_Api_Key` from
     `X-Api-Key`, so both spellings are recognized.
     """
-    found, names = ShownCredential(), set()
+    presented, names = PresentedCredential(), set()
     for line in lines:
         if line[0] in _FIRST_LETTERS:
-            sent, _, value = line.partition(b":")
-            name = name_as_read(sent)
-            if name in FIELDS:
+            raw_name, _, value = line.partition(b":")
+            name = normalize_header_name(raw_name)
+            if name in CREDENTIAL_HEADERS:
                 value = value.strip(b" \t")
                 match = (_BEARER if name == AUTHORIZATION else _CREDENTIAL).fullmatch(value)
-                found.add(None if match is None or name in names else match[match.re.groups])
+                presented.add(None if match is None or name in names else match[match.re.groups])
                 names.add(name)
                 continue
             if name == SUBPROTOCOLS:
-                line = _without_subprotocols(line, found)
+                line = _without_subprotocols(line, presented)
             elif name == COOKIE and cookies:
-                line = _without_cookies(line, cookies, found)
+                line = _without_cookies(line, cookies, presented)
         if line:
-            found.lines.append(line)
-    found.changed = found.lines != lines
-    return found
+            presented.lines.append(line)
+    presented.changed = presented.lines != lines
+    return presented
 
 
 def without_keys(lines: Sequence[bytes]) -> list[bytes]:
     """Return the header lines for a public app, keeping its credentials but not API keys."""
-    kept = []
+    remaining = []
     for line in lines:
         if _KEY_TEXT.search(line) is not None:
-            name = name_as_read(line[: line.index(b":")])
-            if name in FIELDS:
+            name = normalize_header_name(line[: line.index(b":")])
+            if name in CREDENTIAL_HEADERS:
                 continue
             if name == SUBPROTOCOLS:
-                line = _without_subprotocols(line, ShownCredential())
+                line = _without_subprotocols(line, PresentedCredential())
         if line:
-            kept.append(line)
-    return kept
+            remaining.append(line)
+    return remaining
 
 
 def has_key(value: bytes) -> bool:
@@ -103,40 +103,40 @@ def has_key(value: bytes) -> bool:
 
 def masked(target: bytes) -> bytes:
     """Redact API key secrets that a caller put in the request target by mistake."""
-    if len(target) < _SHORTEST_KEY or b"sgw_" not in target:
+    if len(target) < _MIN_KEY_LENGTH or b"sgw_" not in target:
         return target
     return _SECRET.sub(rb"\1...", target)
 
 
-def _without_subprotocols(line: bytes, found: ShownCredential) -> bytes:
+def _without_subprotocols(line: bytes, presented: PresentedCredential) -> bytes:
     """Return the line without credentials, or empty bytes if nothing is left.
 
     An API key counts as a credential with or without the prefix. A long list is truncated.
     """
     name, _, value = line.partition(b":")
-    offered = members(value, _MAX_SUBPROTOCOLS)
-    ours = [one for one in offered if one.startswith(SUBPROTOCOL) or has_key(one)]
-    if not ours and len(offered) < _MAX_SUBPROTOCOLS:
+    offered = split_header_list(value, _MAX_SUBPROTOCOLS)
+    credentials = [protocol for protocol in offered if protocol.startswith(SUBPROTOCOL) or has_key(protocol)]
+    if not credentials and len(offered) < _MAX_SUBPROTOCOLS:
         return line
-    for one in ours:
-        match = _OFFERED.fullmatch(one)
-        found.add(None if match is None else match[1])
-        found.subprotocol = True
-    others = [one for one in offered if one not in ours]
+    for protocol in credentials:
+        match = _OFFERED.fullmatch(protocol)
+        presented.add(None if match is None else match[1])
+        presented.subprotocol = True
+    others = [protocol for protocol in offered if protocol not in credentials]
     return type(line)(b"%b: %b" % (name, b", ".join(others))) if others else b""
 
 
-def _without_cookies(line: bytes, names: Collection[bytes], found: ShownCredential) -> bytes:
+def _without_cookies(line: bytes, names: Collection[bytes], presented: PresentedCredential) -> bytes:
     """Return the line without the issuers' cookies, empty if nothing is left."""
     name, _, value = line.partition(b":")
-    pairs = members(value, _MAX_COOKIES, b";")
-    ours = [pair for pair in pairs if pair.partition(b"=")[0] in names]
-    if not ours and len(pairs) < _MAX_COOKIES:
+    pairs = split_header_list(value, _MAX_COOKIES, b";")
+    credentials = [pair for pair in pairs if pair.partition(b"=")[0] in names]
+    if not credentials and len(pairs) < _MAX_COOKIES:
         return line
-    if ours:
+    if credentials:
         # The first one is the most specific (RFC 6265 5.4).
-        value = ours[0].partition(b"=")[2]
-        found.cookie = found.cookie or (value if _CREDENTIAL.fullmatch(value) else b"")
+        value = credentials[0].partition(b"=")[2]
+        presented.cookie = presented.cookie or (value if _CREDENTIAL.fullmatch(value) else b"")
     others = [pair for pair in pairs if pair.partition(b"=")[0] not in names]
     # Preserve the line's type, which may mark it as never indexed (http2_fields.py).
     return type(line)(b"%b: %b" % (name, b"; ".join(others))) if others else b""

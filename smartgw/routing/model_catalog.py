@@ -14,7 +14,7 @@ ERROR_STATUSES: Final = (500, 502)
 """Statuses after which a model may opt in to fallback, although the call may have run."""
 
 
-class Standing(Enum):
+class AppAvailability(Enum):
     """Whether an app's hosts can currently accept requests."""
 
     SERVING = auto()
@@ -67,7 +67,7 @@ class Candidate(NamedTuple):
 
 def candidates(
     deployments: Sequence[Deployment],
-    standings: Mapping[str, Standing],
+    availability: Mapping[str, AppAvailability],
     number: Callable[[], float],
     *,
     peers: bool,
@@ -79,46 +79,46 @@ def candidates(
     because a host may have returned by then.
 
     Args:
-        standings: the state of the local hosts by app id. Apps that are not active are missing.
+        availability: the state of the local hosts by app id. Apps that are not active are missing.
         number: returns random numbers in [0, 1).
         peers: whether other clusters may serve the call.
 
     Returns:
         An empty list if nothing can serve the call now.
     """
-    active = [one for one in deployments if one.weight and one.app_id in standings]
+    active = [deployment for deployment in deployments if deployment.weight and deployment.app_id in availability]
     order: list[Candidate] = []
     unavailable: list[Candidate] = []
-    for priority in sorted({one.priority for one in active}):
-        tier = [one for one in active if one.priority == priority]
-        serving = [one for one in tier if standings[one.app_id] is Standing.SERVING]
-        order += [Candidate(one, remote=False) for one in draw_all(serving, number)]
+    for priority in sorted({deployment.priority for deployment in active}):
+        tier = [deployment for deployment in active if deployment.priority == priority]
+        serving = [deployment for deployment in tier if availability[deployment.app_id] is AppAvailability.SERVING]
+        order += [Candidate(deployment, remote=False) for deployment in weighted_shuffle(serving, number)]
         if peers:
-            order += [Candidate(one, remote=True) for one in draw_all(tier, number)]
+            order += [Candidate(deployment, remote=True) for deployment in weighted_shuffle(tier, number)]
         unavailable += [
-            Candidate(one, remote=False)
-            for one in tier
-            if standings[one.app_id] is not Standing.SERVING
+            Candidate(deployment, remote=False)
+            for deployment in tier
+            if availability[deployment.app_id] is not AppAvailability.SERVING
         ]
     return order + unavailable if order else []
 
 
-def draw(deployments: Sequence[Deployment], number: float) -> Deployment:
+def pick_weighted(deployments: Sequence[Deployment], number: float) -> Deployment:
     """Pick a deployment by weight. At least one weight must be positive."""
-    shares = [*accumulate(one.weight for one in deployments)]
+    shares = [*accumulate(deployment.weight for deployment in deployments)]
     return deployments[bisect_right(shares, number * shares[-1])]
 
 
-def draw_all(deployments: Sequence[Deployment], number: Callable[[], float]) -> list[Deployment]:
+def weighted_shuffle(deployments: Sequence[Deployment], number: Callable[[], float]) -> list[Deployment]:
     """Return the deployments in weighted random order. All weights must be positive."""
-    left, drawn = [*deployments], []
-    while left:
-        drawn.append(draw(left, number()))
-        left.remove(drawn[-1])
-    return drawn
+    remaining, ordered = [*deployments], []
+    while remaining:
+        ordered.append(pick_weighted(remaining, number()))
+        remaining.remove(ordered[-1])
+    return ordered
 
 
-def listed(app_id: str, model: str) -> dict[str, Any]:
+def model_list_entry(app_id: str, model: str) -> dict[str, Any]:
     """Return a model in OpenAI's list format. `app_id` identifies the catalog."""
     return {"id": model, "object": "model", "created": 0, "owned_by": app_id}
 

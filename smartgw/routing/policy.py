@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.table import RouteTable
 from smartgw_hosts.http.syntax import is_token
@@ -113,7 +113,7 @@ class AppPolicy:
     sticky: Sticky | None = None
     plain_http: bool = False
     rules: RouteTable | None = None
-    terms: AppTerms | None = None
+    access: AccessPolicy | None = None
     networks: Networks | None = None
     catalog_only: bool = False
 

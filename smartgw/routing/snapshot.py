@@ -13,13 +13,13 @@ from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.routing.cookie_domains import ParentDomains
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
-from smartgw.routing.rules.document import OtherUrls, SomeHosts, UpstreamUrl, fits
+from smartgw.routing.rules.document import UrlUpstream, HostSubset, UpstreamUrl, glob_matches
 from smartgw.routing.rules.egress import Networks
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.ids import dns_label
+from smartgw_hosts.protocol.ids import is_dns_label
 
-_MAX_PARTS: Final = 1_024
-_MAX_FOUND: Final = 1_024
+_MAX_CACHED_UPSTREAMS: Final = 1_024
+_MAX_CACHED_LOOKUPS: Final = 1_024
 
 # No slots=True, because mypyc does not support it and adds slots to native classes anyway.
 
@@ -51,7 +51,7 @@ class HostEntry:
     version: bytes = b""
     region: bytes = b""
     url: UpstreamUrl | None = None
-    urls: OtherUrls | None = None
+    urls: UrlUpstream | None = None
     networks: Networks | None = None
     tenant: str = ""
 
@@ -80,17 +80,17 @@ class VirtualHost:
     drained: tuple[HostEntry, ...] = ()
     name: bytes = b""
     tenant: str = ""
-    upstream: SomeHosts | OtherUrls | None = None
+    upstream: HostSubset | UrlUpstream | None = None
     prefix: bytes = field(init=False)
-    outside: bool = field(init=False)
-    _parts: "dict[SomeHosts | OtherUrls, VirtualHost] | None" = field(init=False, repr=False)
+    external: bool = field(init=False)
+    _upstream_cache: "dict[HostSubset | UrlUpstream, VirtualHost] | None" = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "_parts", None)
-        object.__setattr__(self, "outside", isinstance(self.upstream, OtherUrls))
+        object.__setattr__(self, "_upstream_cache", None)
+        object.__setattr__(self, "external", isinstance(self.upstream, UrlUpstream))
         app = self.app_id
         # The gateway's API has no app id and needs no prefix. No hostname begins with a dot.
-        prefix = f"{app}." if app and dns_label(app) and app == app.lower() else app and "."
+        prefix = f"{app}." if app and is_dns_label(app) and app == app.lower() else app and "."
         object.__setattr__(self, "prefix", prefix.encode())
 
     def hostname(self, base: bytes) -> bytes:
@@ -98,19 +98,19 @@ class VirtualHost:
         name = self.name or self.prefix[:-1]
         return b"%b.%b" % (name, base) if name and b"." not in name else name
 
-    def part(self, upstream: SomeHosts | OtherUrls) -> "VirtualHost":
+    def for_upstream(self, upstream: HostSubset | UrlUpstream) -> "VirtualHost":
         """Return the virtual host for one of the app's upstreams, cached until the app changes."""
-        parts = self._parts
+        parts = self._upstream_cache
         if parts is None:
             parts = {}
-            object.__setattr__(self, "_parts", parts)
+            object.__setattr__(self, "_upstream_cache", parts)
         found = parts.get(upstream)
         if found is None:
             drained: tuple[HostEntry, ...] = ()
-            if isinstance(upstream, OtherUrls):
+            if isinstance(upstream, UrlUpstream):
                 hosts = entries_of(upstream, self.tenant, self.policy.networks)
             else:
-                hosts, drained = _some(self.hosts, upstream), _some(self.drained, upstream)
+                hosts, drained = _select_hosts(self.hosts, upstream), _select_hosts(self.drained, upstream)
             found = VirtualHost(
                 self.app_id,
                 hosts,
@@ -121,7 +121,7 @@ class VirtualHost:
                 self.tenant,
                 upstream,
             )
-            if len(parts) >= _MAX_PARTS:
+            if len(parts) >= _MAX_CACHED_UPSTREAMS:
                 parts.clear()
             parts[upstream] = found
         return found
@@ -133,24 +133,24 @@ def shares_of(hosts: Iterable[HostEntry]) -> tuple[int, ...]:
     return tuple(accumulate(weights)) if len(set(weights)) > 1 else ()
 
 
-def _some(hosts: Iterable[HostEntry], wanted: SomeHosts) -> tuple[HostEntry, ...]:
-    found = [host for host in hosts if _is_one(host, wanted)]
-    others = [host for host in found if not any([_is_one(host, one) for one in wanted.without])]
+def _select_hosts(hosts: Iterable[HostEntry], subset: HostSubset) -> tuple[HostEntry, ...]:
+    found = [host for host in hosts if _in_subset(host, subset)]
+    others = [host for host in found if not any([_in_subset(host, excluded) for excluded in subset.without])]
     return tuple(others or found)
 
 
-def _is_one(host: HostEntry, wanted: SomeHosts) -> bool:
-    version, region = wanted.version, wanted.region
-    if version is not None and not fits(version, host.version):
+def _in_subset(host: HostEntry, subset: HostSubset) -> bool:
+    version, region = subset.version, subset.region
+    if version is not None and not glob_matches(version, host.version):
         return False
-    return region is None or fits(region, host.region)
+    return region is None or glob_matches(region, host.region)
 
 
-def entries_of(urls: OtherUrls, tenant: str, networks: Networks | None) -> tuple[HostEntry, ...]:
+def entries_of(urls: UrlUpstream, tenant: str, networks: Networks | None) -> tuple[HostEntry, ...]:
     """Return the entries of a tenant's URL upstream, with an `address` unique to the tenant."""
     pinned = "" if urls.key is None else urls.key.hex()
     # A connection is reused only where the same networks are allowed as when it was opened.
-    scope = "" if networks is None else f" [{','.join([str(one) for one in networks])}]"
+    scope = "" if networks is None else f" [{','.join([str(network) for network in networks])}]"
     suffix = f"{pinned} {urls.check or ''} {tenant}{scope}"
     if urls.host_header is not None:
         suffix += f" host={urls.host_header}"
@@ -222,26 +222,26 @@ class Snapshot:
     changing: Mapping[str, Placement] = field(default_factory=dict)
     multi_tenant: bool = False
     parents: ParentDomains = field(default_factory=ParentDomains)
-    _found: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
+    _lookup_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
 
     def lookup(self, hostname: bytes) -> VirtualHost | None:
         """Return the virtual host of a normalized hostname, or None; O(1)."""
-        found = self._found.get(hostname)
+        found = self._lookup_cache.get(hostname)
         if found is None:
-            app_id = self._named(hostname)
+            app_id = self._app_id_for(hostname)
             found = None if app_id is None else self.public_app(app_id)
             if found is not None:
-                if len(self._found) >= _MAX_FOUND:
-                    self._found.clear()
-                self._found[hostname] = found
+                if len(self._lookup_cache) >= _MAX_CACHED_LOOKUPS:
+                    self._lookup_cache.clear()
+                self._lookup_cache[hostname] = found
         return found
 
-    def lookup_inside(self, hostname: bytes) -> VirtualHost | None:
+    def lookup_internal(self, hostname: bytes) -> VirtualHost | None:
         """Return the virtual host of a normalized hostname, including internal apps."""
-        app_id = self._named(hostname)
+        app_id = self._app_id_for(hostname)
         return None if app_id is None else self.app(app_id)
 
-    def _named(self, hostname: bytes) -> str | None:
+    def _app_id_for(self, hostname: bytes) -> str | None:
         label, _, base = hostname.partition(b".")
         if base in self.bases:
             app_id = self.labels.get(label)
@@ -251,13 +251,13 @@ class Snapshot:
                 app_id = self.hostnames.get(b"*." + base)
         return app_id
 
-    def covers_others(self, tenant: str, domain: bytes) -> bool:
+    def covers_other_tenants(self, tenant: str, domain: bytes) -> bool:
         """Return whether another tenant's app has this hostname, or any below it; O(1)."""
-        app_id = self._named(domain)
+        app_id = self._app_id_for(domain)
         named = None if app_id is None else self.app(app_id)
         if named is not None and (named.tenant or DEFAULT_TENANT) != (tenant or DEFAULT_TENANT):
             return True
-        return self.parents.has_others(domain, tenant)
+        return self.parents.has_other_tenants(domain, tenant)
 
     def serves(self, hostname: bytes) -> bool:
         """Return whether a hostname belongs to the gateway, an app or a base domain.
@@ -273,13 +273,13 @@ class Snapshot:
 
     def app(self, app_id: str) -> VirtualHost | None:
         """Return the virtual host of an app, or None; O(1)."""
-        return self._present(self.apps.get(app_id) or self.internal.get(app_id))
+        return self._with_pending_changes(self.apps.get(app_id) or self.internal.get(app_id))
 
     def public_app(self, app_id: str) -> VirtualHost | None:
         """Return the virtual host of an app that is not internal, or None; O(1)."""
-        return self._present(self.apps.get(app_id))
+        return self._with_pending_changes(self.apps.get(app_id))
 
-    def _present(self, vhost: VirtualHost | None) -> VirtualHost | None:
+    def _with_pending_changes(self, vhost: VirtualHost | None) -> VirtualHost | None:
         """Return a virtual host with pending host changes applied."""
         if vhost is None or not self.changing:
             return vhost

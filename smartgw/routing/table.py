@@ -23,9 +23,9 @@ from smartgw.routing.snapshot import HostEntry, Placement, Snapshot, VirtualHost
 from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.protocol.identity import PublicKey
 
-STEP: Final = 64
+APPS_PER_STEP: Final = 64
 """Maximum number of virtual hosts built per snapshot, which takes about a millisecond."""
-_GONE: Final = Placement(None, frozenset())
+_REMOVED: Final = Placement(None, frozenset())
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class HostUpdate:
     region: str = ""
     unresponsive: bool = False
 
-    def may_carry(self, app_id: str) -> bool:
+    def may_serve(self, app_id: str) -> bool:
         """Return whether the host may finish a request for this app."""
         return app_id in self.apps or allows(self.granted, app_id)
 
@@ -190,13 +190,13 @@ class RoutingTable:
 
     def entry(self, host_id: str) -> HostEntry | None:
         """Return the entry of a host, or None if it gets no new requests."""
-        return (self._waiting.get(host_id) or self._placed.get(host_id, _GONE)).entry
+        return (self._waiting.get(host_id) or self._placed.get(host_id, _REMOVED)).entry
 
     def apply(self, updates: Iterable[HostUpdate], removed: Iterable[str]) -> Snapshot:
         """Apply changed and removed hosts. Return the next Snapshot."""
         behind = self.behind
         for host_id in removed:
-            self._queue(host_id, _GONE)
+            self._queue(host_id, _REMOVED)
         for host in updates:
             entry = None
             if host.routed or host.drained:
@@ -211,7 +211,7 @@ class RoutingTable:
                     region=host.region.encode(),
                 )
                 old = self.entry(host.host_id)
-                if old is not None and _same(old, entry):
+                if old is not None and _entries_equal(old, entry):
                     entry = old
             self._queue(host.host_id, Placement(entry, frozenset(host.apps)))
         return self._next(()) if behind else self.step()
@@ -227,11 +227,11 @@ class RoutingTable:
         return len(self._waiting)
 
     def step(self) -> Snapshot:
-        """Build at most `STEP` of the apps that are due. Return the next Snapshot."""
+        """Build at most `APPS_PER_STEP` of the apps that are due. Return the next Snapshot."""
         if not self._due:
-            self._place_some()
-        apps = self._due[-STEP:]
-        del self._due[-STEP:]
+            self._place_batch()
+        apps = self._due[-APPS_PER_STEP:]
+        del self._due[-APPS_PER_STEP:]
         if not self._due:
             for host_id in self._building:
                 if host_id not in self._waiting:
@@ -240,21 +240,21 @@ class RoutingTable:
             self.filling = bool(self._joining)
         return self._next(apps)
 
-    def register(self, updates: Iterable[AppUpdate | DomainUpdate], gone: Iterable[str]) -> None:
+    def register(self, updates: Iterable[AppUpdate | DomainUpdate], removed: Iterable[str]) -> None:
         """Stage new, changed and removed apps and domains until `publish` is called.
 
         This lets a large change be split across several calls, with requests served in between.
         """
         if self._draft is None:
             self._draft = _Draft(self.snapshot)
-        for app_id in gone:
+        for app_id in removed:
             if (domain := domain_of(app_id)) is not None:
-                self._map(self._draft, domain, app_id=None)
+                self._map_domain(self._draft, domain, app_id=None)
             else:
                 self._register(self._draft, app_id, update=None)
         for update in updates:
             if isinstance(update, DomainUpdate):
-                self._map(self._draft, update.domain, update.app_id)
+                self._map_domain(self._draft, update.domain, update.app_id)
             else:
                 self._register(self._draft, update.app_id, update)
 
@@ -265,7 +265,7 @@ class RoutingTable:
             return self.snapshot
         edits = draft.labels, draft.hostnames, draft.apps, draft.tenants, draft.internal
         self.replaced = [part for edit in edits for part in edit.replaced]
-        return self._done(draft)
+        return self._commit(draft)
 
     def registration(self, app_id: str) -> AppUpdate | None:
         """Return the latest update of an app that was passed to `register`, or None."""
@@ -285,17 +285,17 @@ class RoutingTable:
         registered = app is not None and app.policy.state is AppState.SUSPENDED
         return registered or app_id in self._forced_suspended
 
-    def variant(self, updates: Collection[AppUpdate], gone: Collection[str]) -> Snapshot:
+    def variant(self, updates: Collection[AppUpdate], removed: Collection[str]) -> Snapshot:
         """Return a preview of the snapshot with a change applied, without modifying the table."""
         draft = _Draft(self.snapshot)
-        for app_id in (*gone, *(update.app_id for update in updates)):
+        for app_id in (*removed, *(update.app_id for update in updates)):
             before = self._registered.get(app_id)
             for label in (app_id.encode(), None if before is None else before.label):
                 if label is not None and draft.labels.get(label) == app_id:
                     draft.labels.drop(label)
             for hostname in () if before is None else before.hostnames:
                 draft.hostnames.drop(hostname)
-        for app_id in gone:
+        for app_id in removed:
             self._build(draft, app_id, registered=None)
             free = default_label(app_id) is not None and not self._reserved.has_label(app_id)
             if free and draft.labels.get(app_id.encode()) is None:
@@ -307,7 +307,7 @@ class RoutingTable:
                 draft.labels.put(update.label, update.app_id)
             for hostname in update.hostnames:
                 draft.hostnames.put(hostname, update.app_id)
-        return self._made(draft)
+        return self._to_snapshot(draft)
 
     def admit(self) -> Snapshot:
         """Give hostnames to announced apps that are not registered."""
@@ -326,12 +326,12 @@ class RoutingTable:
             bases=frozenset(base.encode() for base in bases),
             own=frozenset(name.encode() for name in own),
         )
-        now = _Draft(self.snapshot)
+        current = _Draft(self.snapshot)
         for label in before.labels ^ self._reserved.labels:
-            for draft in (now, self._draft):
+            for draft in (current, self._draft):
                 if draft is not None:
                     self._label(draft, label.encode())
-        return self._done(now)
+        return self._commit(current)
 
     def _fill(self, apps: Collection[str]) -> None:
         self._due += apps
@@ -339,9 +339,9 @@ class RoutingTable:
 
     def _queue(self, host_id: str, placement: Placement) -> None:
         """Queue a host's latest change. A host that is already queued keeps its position."""
-        before = self._placed.get(host_id, _GONE)
+        before = self._placed.get(host_id, _REMOVED)
         self._waiting[host_id] = placement
-        if (apps := len(_concerned(before, placement))) <= STEP:
+        if (apps := len(_affected_apps(before, placement))) <= APPS_PER_STEP:
             self._small[host_id] = apps
         else:
             self._small.pop(host_id, None)
@@ -351,11 +351,11 @@ class RoutingTable:
             self._joining.add(host_id)
             self.filling = True
 
-    def _place_some(self) -> None:
+    def _place_batch(self) -> None:
         """Process one step's worth of small changes, plus the oldest queued change."""
         changed: set[str] = set()
         size = 0
-        while self._small and size < STEP:
+        while self._small and size < APPS_PER_STEP:
             host_id, apps = self._small.popitem(last=False)
             changed |= self._place(host_id)
             size += max(1, apps)
@@ -365,17 +365,17 @@ class RoutingTable:
 
     def _place(self, host_id: str) -> frozenset[str]:
         """Update the apps of a waiting host. Return the apps whose virtual host changes."""
-        before, after = self._placed.get(host_id, _GONE), self._waiting.pop(host_id)
+        before, after = self._placed.get(host_id, _REMOVED), self._waiting.pop(host_id)
         self._small.pop(host_id, None)
         self._joining.discard(host_id)
         self._building.append(host_id)
-        made: dict[int, tuple[str, ...]] = {}
+        updated: dict[int, tuple[str, ...]] = {}
         for app in before.apps ^ after.apps:
             shard = self._hosts_of.shard(app)
             old = shard.get(app, ())
-            hosts = made.get(id(old))
+            hosts = updated.get(id(old))
             if hosts is None:
-                hosts = made[id(old)] = _toggled(old, host_id)
+                hosts = updated[id(old)] = _toggled(old, host_id)
             if hosts:
                 shard[app] = hosts
             else:
@@ -385,7 +385,7 @@ class RoutingTable:
         else:
             self._placed[host_id] = after
         self._serving.clear()
-        return _concerned(before, after)
+        return _affected_apps(before, after)
 
     def _register(self, draft: _Draft, app_id: str, update: AppUpdate | None) -> None:
         before = self._registered.get(app_id)
@@ -394,24 +394,24 @@ class RoutingTable:
             self._registered.pop(app_id, None)
         else:
             self._registered[app_id] = update
-        was = "" if before is None else before.tenant
+        old_tenant = "" if before is None else before.tenant
         tenant = "" if update is None else update.tenant
-        if was != tenant:
-            self._move(draft, app_id, was, tenant)
+        if old_tenant != tenant:
+            self._move(draft, app_id, old_tenant, tenant)
         labels = {app_id.encode()}  # the default label, used while unregistered
-        had = () if before is None else before.hostnames
-        has = () if update is None else update.hostnames
-        if had != has or was != tenant:
-            domains = self._domains_of.get(app_id, ()) if was != tenant else ()
-            self.snapshot.parents.add(tenant, (*has, *domains))
-            self.snapshot.parents.remove(was, (*had, *domains))
-        if had != has:
-            kept = frozenset(has)
-            for hostname in had:
+        old_hostnames = () if before is None else before.hostnames
+        new_hostnames = () if update is None else update.hostnames
+        if old_hostnames != new_hostnames or old_tenant != tenant:
+            domains = self._domains_of.get(app_id, ()) if old_tenant != tenant else ()
+            self.snapshot.parents.add(tenant, (*new_hostnames, *domains))
+            self.snapshot.parents.remove(old_tenant, (*old_hostnames, *domains))
+        if old_hostnames != new_hostnames:
+            retained = frozenset(new_hostnames)
+            for hostname in old_hostnames:
                 # Leave the hostname alone if another app has already claimed it.
-                if hostname not in kept and draft.hostnames.get(hostname) == app_id:
+                if hostname not in retained and draft.hostnames.get(hostname) == app_id:
                     draft.hostnames.drop(hostname)
-            for hostname in has:
+            for hostname in new_hostnames:
                 draft.hostnames.put(hostname, app_id)
         if before is not None and before.label is not None:
             labels.add(before.label)
@@ -425,13 +425,13 @@ class RoutingTable:
         draft.pending |= labels
         self._rebuild(draft, app_id)
 
-    def _move(self, draft: _Draft, app_id: str, was: str, tenant: str) -> None:
+    def _move(self, draft: _Draft, app_id: str, old_tenant: str, tenant: str) -> None:
         """Move an app to another tenant. Either may be empty."""
-        if was:
-            self._apps_of_tenant[was].discard(app_id)
+        if old_tenant:
+            self._apps_of_tenant[old_tenant].discard(app_id)
         if tenant:
             self._apps_of_tenant.setdefault(tenant, set()).add(app_id)
-        for changed in filter(None, (was, tenant)):
+        for changed in filter(None, (old_tenant, tenant)):
             apps = self._apps_of_tenant[changed]
             if len(apps) == 1:
                 draft.tenants.put(changed, next(iter(apps)))
@@ -440,7 +440,7 @@ class RoutingTable:
             if not apps:
                 del self._apps_of_tenant[changed]
 
-    def _map(self, draft: _Draft, domain: str, app_id: str | None) -> None:
+    def _map_domain(self, draft: _Draft, domain: str, app_id: str | None) -> None:
         hostname = domain.encode()
         before = self._domains.pop(hostname, None)
         if before is not None:
@@ -462,22 +462,22 @@ class RoutingTable:
 
     def _next(self, apps: Iterable[str]) -> Snapshot:
         """Return the Snapshot after a change of these apps."""
-        now, coming = _Draft(self.snapshot), self._draft
+        current, staged = _Draft(self.snapshot), self._draft
         for app_id in apps:
             label = app_id.encode()
-            self._rebuild(now, app_id)
-            if coming is not None:
-                self._rebuild(coming, app_id)
-                self._label(coming, label)
-            if coming is None or label not in coming.pending:
-                self._label(now, label)
-        return self._done(now)
+            self._rebuild(current, app_id)
+            if staged is not None:
+                self._rebuild(staged, app_id)
+                self._label(staged, label)
+            if staged is None or label not in staged.pending:
+                self._label(current, label)
+        return self._commit(current)
 
-    def _done(self, draft: _Draft) -> Snapshot:
-        self.snapshot = self._made(draft)
+    def _commit(self, draft: _Draft) -> Snapshot:
+        self.snapshot = self._to_snapshot(draft)
         return self.snapshot
 
-    def _made(self, draft: _Draft) -> Snapshot:
+    def _to_snapshot(self, draft: _Draft) -> Snapshot:
         before = self.snapshot
         apps = draft.apps.done()
         internal = draft.internal.done()
@@ -523,10 +523,10 @@ class RoutingTable:
 
     def _rebuild(self, draft: _Draft, app_id: str) -> None:
         registered = self._registered.get(app_id)
-        coming = self._draft
-        if coming is not None and coming is not draft:
+        staged = self._draft
+        if staged is not None and staged is not draft:
             # A host change must not publish part of a staged registration change (16.2).
-            registered = coming.former.get(app_id, registered)
+            registered = staged.former.get(app_id, registered)
         self._build(draft, app_id, registered)
 
     def _build(self, draft: _Draft, app_id: str, registered: AppUpdate | None) -> None:
@@ -547,29 +547,29 @@ class RoutingTable:
         if app_id in self._forced_suspended:
             policy = replace(policy, state=AppState.SUSPENDED)
         vhost = VirtualHost(app_id, entries, shares, policy, drained, name, tenant)
-        internal = policy.terms is not None and policy.terms.internal
+        internal = policy.access is not None and policy.access.internal
         (draft.internal if internal else draft.apps).put(app_id, vhost)
         (draft.apps if internal else draft.internal).drop(app_id)
 
 
-def _concerned(before: Placement, after: Placement) -> frozenset[str]:
+def _affected_apps(before: Placement, after: Placement) -> frozenset[str]:
     """Return the apps whose virtual hosts are affected by a host change."""
     return before.apps ^ after.apps if after.entry is before.entry else before.apps | after.apps
 
 
 def _toggled(hosts: tuple[str, ...], host_id: str) -> tuple[str, ...]:
     """Add `host_id` to the sorted ids, or remove it if it is already present."""
-    at = bisect_left(hosts, host_id)
-    if hosts[at : at + 1] == (host_id,):
-        return hosts[:at] + hosts[at + 1 :]
-    return (*hosts[:at], host_id, *hosts[at:])
+    index = bisect_left(hosts, host_id)
+    if hosts[index : index + 1] == (host_id,):
+        return hosts[:index] + hosts[index + 1 :]
+    return (*hosts[:index], host_id, *hosts[index:])
 
 
-def _same(one: HostEntry, other: HostEntry) -> bool:
-    return _facts(one) == _facts(other)
+def _entries_equal(entry: HostEntry, other: HostEntry) -> bool:
+    return _entry_fields(entry) == _entry_fields(other)
 
 
-def _facts(host: HostEntry) -> tuple[object, ...]:
+def _entry_fields(host: HostEntry) -> tuple[object, ...]:
     return (
         host.address,
         host.key,

@@ -5,11 +5,11 @@ from typing import Final
 
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.tunnel.opening import OpeningFault, TunnelOpening
+from smartgw_hosts.tunnel.opening import HandshakeReason, TunnelHandshake
 
 TUNNEL: Final = "tunnel"
 """The placeholder address of hosts that connect through a tunnel and cannot be dialed."""
-RETURN_SECONDS: Final = 2.0
+RECONNECT_SECONDS: Final = 2.0
 """How long requests wait for a host to reopen a tunnel before the host counts as unhealthy."""
 HANDOVER_SECONDS: Final = 15.0
 """How long requests wait for tunnel hosts to reconnect after a handover. A host has to reach every
@@ -19,7 +19,7 @@ PING_SECONDS: Final = 5.0
 NONCE_SECONDS: Final = 10.0
 
 
-class OpeningNonce:
+class HandshakeNonce:
     """A single-use handshake nonce for one connection. Times are monotonic seconds."""
 
     __slots__ = ("_issued", "_value")
@@ -28,14 +28,14 @@ class OpeningNonce:
         self._value: str | None = value
         self._issued = now
 
-    def take(self, value: str, now: float) -> bool:
+    def consume(self, value: str, now: float) -> bool:
         """Consume the nonce. Return whether it matches `value`, is unused and has not expired."""
         expected, self._value = self._value, None
         return value == expected and now - self._issued <= NONCE_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
-class TunnelPlace:
+class TunnelReplica:
     """A gateway process that needs its own tunnels. `url` is its direct URL, or empty.
 
     An empty id represents unknown processes, which hosts have to discover (13.13).
@@ -46,7 +46,7 @@ class TunnelPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class AskedOpening:
+class HandshakeRequest:
     """A tunnel handshake that a process has received.
 
     Attributes:
@@ -59,8 +59,8 @@ class AskedOpening:
 
     place_id: str
     number: int
-    opening: TunnelOpening
-    nonce: OpeningNonce | None
+    opening: TunnelHandshake
+    nonce: HandshakeNonce | None
     client: str
     local: bool
     capacity: int
@@ -90,7 +90,7 @@ class AdmittedTunnel:
 class RefusedTunnel:
     """The response to a rejected handshake. `wait` is the retry delay in seconds."""
 
-    fault: OpeningFault
+    fault: HandshakeReason
     detail: str
     wait: float = 0.0
 

@@ -13,13 +13,13 @@ from typing import Final
 
 _FOLDER = ".well-known"
 _RESERVED = frozenset(("smartgw", "smartgw-challenge"))
-_TELLING = frozenset(("", ".", "..", _FOLDER, *_RESERVED))
+_SIGNIFICANT_SEGMENTS = frozenset(("", ".", "..", _FOLDER, *_RESERVED))
 # Limits that no legitimate path containing both reserved names exceeds.
 _MAX_DECODINGS = 4
 _MAX_SEGMENTS = 32
 _MAX_BYTES = 1_024
 # Only an attacker would use this many characters in the unusual encodings below.
-_MAX_ODD = 256
+_MAX_UNUSUAL_ESCAPES = 256
 # Clients percent-encode non-ASCII bytes (RFC 9112 3.2), which triples their length.
 _MAX_UNENCODED = 8_192
 
@@ -39,15 +39,15 @@ _FOREIGN = re.compile(
 )
 # Every encoding of a period, which `.well-known` requires, followed by the prefixes of overlong
 # UTF-8 sequences.
-_STOPS = tuple(stop.encode() for stop in ".\u2024\u2025\u2026\ufe19\ufe30\ufe52\uff0e")
-_OVERLONG_BEGINS = b"\xc0", b"\xc1", b"\xe0\x80", b"\xe0\x81", b"\xf0\x80"
+_PERIODS = tuple(stop.encode() for stop in ".\u2024\u2025\u2026\ufe19\ufe30\ufe52\uff0e")
+_OVERLONG_PREFIXES = b"\xc0", b"\xc1", b"\xe0\x80", b"\xe0\x81", b"\xf0\x80"
 # A percent sign that begins no escape.
 _LONE_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 # Searching for a byte as an integer is ten times faster.
-_STOP: Final = 0x2E
+_PERIOD: Final = 0x2E
 _PERCENT: Final = 0x25
-_ENDS = "\0?#"
+_TERMINATORS = "\0?#"
 """Characters that end the path for some hosts."""
 
 Depths = tuple[int, int] | None
@@ -65,37 +65,37 @@ def is_reserved(target: bytes) -> bool:
     path, and case.
     """
     # Fast path: a reserved path always contains a period in some encoding.
-    if _STOP not in target and _PERCENT not in target and target.isascii():
+    if _PERIOD not in target and _PERCENT not in target and target.isascii():
         return False
     path = target.partition(b"?")[0]
     if _PERCENT not in path and path.isascii() and path.lower().find(b"well") < 0:
         return False
     try:
-        return _may_lead_to_ours(path)
-    except _TooOdd:
+        return _may_resolve_to_reserved(path)
+    except _SuspiciousPath:
         return True
 
 
-class _TooOdd(Exception):
+class _SuspiciousPath(Exception):
     """The path is so unusual that it is refused without further checks."""
 
 
-def _may_lead_to_ours(path: bytes) -> bool:
+def _may_resolve_to_reserved(path: bytes) -> bool:
     if len(path) > _MAX_UNENCODED and not path.isascii():
-        raise _TooOdd
-    readings = [path]
+        raise _SuspiciousPath
+    variants = [path]
     while (decoded := _decoded(path)) != path:
-        if len(readings) > _MAX_DECODINGS:
+        if len(variants) > _MAX_DECODINGS:
             return True
-        readings.append(decoded)
+        variants.append(decoded)
         path = decoded
     # Decoding never removes a reserved name, so only the fully decoded path needs checking.
-    if not _has_one(path, _STOPS) and not _has_one(path, _OVERLONG_BEGINS):
+    if not _contains_any(path, _PERIODS) and not _contains_any(path, _OVERLONG_PREFIXES):
         return False
     text = _folded(path)
     if _FOLDER not in text or "smartgw" not in text:
         return False
-    return len(readings[0]) > _MAX_BYTES or any(_may_be_reserved(_folded(it)) for it in readings)
+    return len(variants[0]) > _MAX_BYTES or any(_may_be_reserved(_folded(variant)) for variant in variants)
 
 
 def _decoded(path: bytes) -> bytes:
@@ -111,7 +111,7 @@ def _decoded(path: bytes) -> bytes:
 
 def _folded(path: bytes) -> str:
     """Return the path in lower case, with full-width characters replaced."""
-    if _has_one(path, _OVERLONG_BEGINS):
+    if _contains_any(path, _OVERLONG_PREFIXES):
         path = _replaced(_OVERLONG, _shortest, path)
     text = path.decode("utf-8", "replace")
     if text.isascii():
@@ -119,17 +119,17 @@ def _folded(path: bytes) -> str:
     return unicodedata.normalize("NFKC", _FOREIGN.sub("\ufffd", text)).casefold()
 
 
-def _has_one(path: bytes, parts: tuple[bytes, ...]) -> bool:
+def _contains_any(path: bytes, parts: tuple[bytes, ...]) -> bool:
     # One byte is found ten times faster than three.
     return any(part[:1] in path and part in path for part in parts)
 
 
 def _replaced(
-    pattern: re.Pattern[bytes], by: Callable[[re.Match[bytes]], bytes] | bytes, path: bytes
+    pattern: re.Pattern[bytes], replacement: Callable[[re.Match[bytes]], bytes] | bytes, path: bytes
 ) -> bytes:
-    path, count = pattern.subn(by, path, _MAX_ODD)
-    if count == _MAX_ODD:
-        raise _TooOdd
+    path, count = pattern.subn(replacement, path, _MAX_UNUSUAL_ESCAPES)
+    if count == _MAX_UNUSUAL_ESCAPES:
+        raise _SuspiciousPath
     return path
 
 
@@ -155,21 +155,21 @@ def _may_be_reserved(path: str) -> bool:
     below: Depths = None
     # A host that parses the target as a URL reference treats `//name/` as an authority.
     authority = parts[0][:1] == "\\" or not parts[0]
-    ends = _ENDS
-    for place, part in enumerate(parts):
+    ends = _TERMINATORS
+    for index, part in enumerate(parts):
         for end in ends:
             # Some hosts end the path at this character.
             if end in part:
                 ends = ends.replace(end, "")
-                below, after = _behind(state, part.partition(end)[0])
+                below, after = _advance(state, part.partition(end)[0])
                 if below is not None and after[2] is not None:
                     return True
-        below, after = _behind(state, part)
-        state = _either(after, state) if authority and place < 2 else after
+        below, after = _advance(state, part)
+        state = _merge_states(after, state) if authority and index < 2 else after
     return below is not None and state[2] is not None
 
 
-def _behind(state: State, part: str) -> tuple[Depths, State]:
+def _advance(state: State, part: str) -> tuple[Depths, State]:
     """Process the text between two slashes.
 
     Also return the possible depths below a reserved path before its last segment, because a
@@ -180,8 +180,8 @@ def _behind(state: State, part: str) -> tuple[Depths, State]:
         below = state[2]
         state = _segment(state, segment)
     if "\\" in part:
-        below = _widest(below, before[2])
-        state = _either(state, _step(before, part))
+        below = _merge_depths(below, before[2])
+        state = _merge_states(state, _step(before, part))
     return below, state
 
 
@@ -191,10 +191,10 @@ def _segment(state: State, segment: str) -> State:
     trimmed = bare.strip()
     names = {segment, bare, trimmed, segment.strip(), trimmed.rstrip(" .") or trimmed}
     # All names without a special meaning are equivalent.
-    told = {name if name in _TELLING else "x" for name in names}
-    after, *others = (_step(state, name) for name in told)
+    significant = {name if name in _SIGNIFICANT_SEGMENTS else "x" for name in names}
+    after, *others = (_step(state, name) for name in significant)
     for other in others:
-        after = _either(after, other)
+        after = _merge_states(after, other)
     return after
 
 
@@ -206,33 +206,33 @@ def _step(state: State, name: str) -> State:
         return _up(anywhere, 0) or (0, 0), _up(folder, 1), _up(reserved, 2)
     anywhere, folder, reserved = (_down(depths) for depths in state)
     if name == _FOLDER and state[0] is not None and state[0][0] == 0:
-        folder = _widest(folder, (1, 1))
+        folder = _merge_depths(folder, (1, 1))
     elif name in _RESERVED and state[1] is not None and state[1][0] == 1:
-        reserved = _widest(reserved, (2, 2))
+        reserved = _merge_depths(reserved, (2, 2))
     after = (anywhere, folder, reserved)
     # Some hosts drop empty segments and others count them.
-    return after if name else _either(after, state)
+    return after if name else _merge_states(after, state)
 
 
 def _down(depths: Depths) -> Depths:
     return None if depths is None else (depths[0] + 1, depths[1] + 1)
 
 
-def _up(depths: Depths, least: int) -> Depths:
-    if depths is None or depths[1] <= least:
+def _up(depths: Depths, minimum: int) -> Depths:
+    if depths is None or depths[1] <= minimum:
         return None
-    return max(depths[0] - 1, least), depths[1] - 1
+    return max(depths[0] - 1, minimum), depths[1] - 1
 
 
-def _widest(one: Depths, other: Depths) -> Depths:
-    if one is None or other is None:
-        return one or other
-    return min(one[0], other[0]), max(one[1], other[1])
+def _merge_depths(first: Depths, other: Depths) -> Depths:
+    if first is None or other is None:
+        return first or other
+    return min(first[0], other[0]), max(first[1], other[1])
 
 
-def _either(one: State, other: State) -> State:
+def _merge_states(first: State, other: State) -> State:
     return (
-        _widest(one[0], other[0]),
-        _widest(one[1], other[1]),
-        _widest(one[2], other[2]),
+        _merge_depths(first[0], other[0]),
+        _merge_depths(first[1], other[1]),
+        _merge_depths(first[2], other[2]),
     )

@@ -53,4 +53,4 @@ class BucketKind(Enum):
         return key not in (RESTORE_KEY, LOST_KEY) and key.partition(".")[0] != self.presence
 
 
-DURABLE: Final = tuple(kind for kind in BucketKind if kind.durable)
+DURABLE_BUCKETS: Final = tuple(kind for kind in BucketKind if kind.durable)

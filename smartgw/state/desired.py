@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from smartgw.base.persistent_map import MapBuilder, PersistentMap
 from smartgw.state.disk.bundle import Checksums
-from smartgw.state.kinds import Kind, Record, Unreadable, decode, encode, kind_at, kind_for
+from smartgw.state.kinds import Kind, Record, UnreadableRecord, decode, encode, kind_at, kind_for
 
 T = TypeVar("T")
 StateChange = Mapping[str, Record | None]
@@ -25,7 +25,7 @@ StateChange = Mapping[str, Record | None]
 _DIGEST_BYTES: Final = 16
 _MODULUS: Final = 1 << (8 * _DIGEST_BYTES)
 _EMPTY: Final[PersistentMap[str, Any]] = PersistentMap()
-_ENCODED: Final = b"~"
+_BASE64_PREFIX: Final = b"~"
 """The prefix of a value that is base64-encoded because it cannot be written on one line."""
 
 
@@ -55,7 +55,7 @@ class Stored:
     record: Record
     revision: int
     time: float
-    mark: int
+    digest_part: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Skipped:
     newer: bool
     revision: int
     time: float
-    mark: int
+    digest_part: int
 
 
 Entry = Stored | Skipped
@@ -94,7 +94,7 @@ class Index(Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class StateDifference:
+class StateDiff:
     """The difference between two versions of the shared state, including removed records.
 
     Attributes:
@@ -111,37 +111,37 @@ class StateDifference:
         """Return the changed keys of a kind, or the marked names of a group."""
         return self.changed.get(group, frozenset())
 
-    def __or__(self, other: "StateDifference") -> "StateDifference":
+    def __or__(self, other: "StateDiff") -> "StateDiff":
         """Return the union of both diffs. `written` is not carried over."""
         groups = {*self.changed, *other.changed}
-        return StateDifference({group: self.of(group) | other.of(group) for group in groups})
+        return StateDiff({group: self.of(group) | other.of(group) for group in groups})
 
     def __bool__(self) -> bool:
         return bool(self.changed)
 
 
-def value_of(stored: Entry | None) -> bytes | None:
+def bundle_value(stored: Entry | None) -> bytes | None:
     """Serialize an entry to the single-line form used in bundles, or return None for None."""
     if stored is None:
         return None
     if isinstance(stored, Stored):
         return encode(stored.record)
     fits = stored.value.startswith(b"{") and b"\n" not in stored.value
-    return stored.value if fits else _ENCODED + base64.b64encode(stored.value)
+    return stored.value if fits else _BASE64_PREFIX + base64.b64encode(stored.value)
 
 
-def stored_of(key: str, value: bytes, revision: int, time: float) -> Entry:
+def parse_bundle_value(key: str, value: bytes, revision: int, time: float) -> Entry:
     """Parse a value produced by `bundle_value` into an entry."""
-    if value.startswith(_ENCODED):
+    if value.startswith(_BASE64_PREFIX):
         with suppress(ValueError):
             value = base64.b64decode(value[1:], validate=True)
-    return _read(KeyValueEntry(key, value, revision, time))
+    return _decode_entry(KeyValueEntry(key, value, revision, time))
 
 
-class _LastSummed:
+class _ChecksumCache:
     """A thread-safe cache of the latest checksums, shared by a state and its successors."""
 
-    _AT_ONCE: Final = 20_000
+    _BATCH_SIZE: Final = 20_000
     """Records per step. Sorting more at once would block other threads for too long."""
 
     def __init__(self) -> None:
@@ -150,16 +150,16 @@ class _LastSummed:
     def of(self, records: PersistentMap[str, Entry]) -> Checksums:
         before, checksums = self._last or (PersistentMap(), Checksums())
         if records is not before:
-            keys = (key for key in records.differing(before) if kind_at(key).versioned)
-            while some := [*islice(keys, self._AT_ONCE)]:
-                found = ((key, records.get(key)) for key in some)
-                checksums = checksums.changed({key: value_of(one) for key, one in found})
+            keys = (key for key in records.changed_keys(before) if kind_at(key).versioned)
+            while batch := [*islice(keys, self._BATCH_SIZE)]:
+                entries = ((key, records.get(key)) for key in batch)
+                checksums = checksums.with_changes({key: bundle_value(entry) for key, entry in entries})
             self._last = records, checksums
         return checksums
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Desired:
+class ConfigState:
     """The shared state at one revision.
 
     Attributes:
@@ -185,27 +185,27 @@ class Desired:
     unreadable: frozenset[str] = frozenset()
     newer: int = 0
     contested: int = 0
-    lift: int = field(default=0, kw_only=True)
+    generation_offset: int = field(default=0, kw_only=True)
     indexes: Mapping[object, PersistentMap[str, Any]] = field(default_factory=dict, kw_only=True)
-    summed: _LastSummed = field(default_factory=_LastSummed, kw_only=True, repr=False)
+    checksum_cache: _ChecksumCache = field(default_factory=_ChecksumCache, kw_only=True, repr=False)
 
     @property
     def generation(self) -> int:
         """The number of the last change. Unlike the revision, a restore never lowers it."""
-        return self.revision + self.lift
+        return self.revision + self.generation_offset
 
-    def after(self, change: StateChange) -> "tuple[Desired, StateDifference]":
+    def with_change(self, change: StateChange) -> "tuple[ConfigState, StateDiff]":
         """Return the state with a change applied, and the diff. The generation is unchanged."""
         draft, revision = Draft(self), self.revision + 1
         for key, record in change.items():
-            draft.keep(key, None if record is None else unstored(key, record, revision))
-        return draft.done(self.revision, self.bucket)
+            draft.set_entry(key, None if record is None else provisional_entry(key, record, revision))
+        return draft.build(self.revision, self.bucket)
 
     def record(self, key: str) -> Record | None:
         """Return the readable record under a key, or None."""
         return record_of(self.records.get(key))
 
-    def differing(self, change: StateChange) -> dict[str, Record | None]:
+    def effective_change(self, change: StateChange) -> dict[str, Record | None]:
         """Return only the parts of a change that would modify this state."""
         return {
             key: record
@@ -219,7 +219,7 @@ class Desired:
 
         Access this from a thread, because the first access takes seconds for 100,000 records.
         """
-        return self.summed.of(self.records)
+        return self.checksum_cache.of(self.records)
 
     @property
     def version(self) -> str:
@@ -238,19 +238,19 @@ class Desired:
 
     def get(self, key: str, model: type[T]) -> T | None:
         """Return the record under a key if it is readable and an instance of `model`, or None."""
-        found = self.records.get(key)
+        entry = self.records.get(key)
         return (
-            found.record if isinstance(found, Stored) and isinstance(found.record, model) else None
+            entry.record if isinstance(entry, Stored) and isinstance(entry.record, model) else None
         )
 
     def stored(self, key: str) -> Stored | None:
         """Return the readable entry under a key, or None."""
-        found = self.records.get(key)
-        return found if isinstance(found, Stored) else None
+        entry = self.records.get(key)
+        return entry if isinstance(entry, Stored) else None
 
     def claimants(self, name: str) -> tuple[str, ...]:
         """Return the keys of the records that claim a name, starting with the holder."""
-        return _all(self.claims.get(name))
+        return _as_tuple(self.claims.get(name))
 
     def tenants_of(self, record: Record | None) -> tuple[str, ...]:
         """Return the tenants that own a record. The result is empty for platform records."""
@@ -283,9 +283,9 @@ class Desired:
             if isinstance(stored, Stored) and isinstance(stored.record, kind):
                 yield stored.record
 
-    def whole(self) -> StateDifference:
+    def full_diff(self) -> StateDiff:
         """Return the diff from an empty state to this state. This is O(n)."""
-        draft = Draft(Desired())
+        draft = Draft(ConfigState())
         for key, entry in self.records.items():
             draft.notify(kind_at(key), key, None, entry)
         return draft.difference()
@@ -311,19 +311,19 @@ class FullSync:
         self.seen: set[str] = set()
         self.deleted: dict[str, int] = {}
 
-    def missed(self, key: str, stored: Entry) -> bool:
+    def was_deleted(self, key: str, stored: Entry) -> bool:
         """Return whether the completed read shows that a record was deleted."""
         return key not in self.seen and (self.replace or stored.revision <= self.floor)
 
 
-Affected = Callable[[Desired, Set[str]], Iterable[str]]
+Affected = Callable[[ConfigState, Set[str]], Iterable[str]]
 """Computes the names to mark from the finished state and causes. See `Draft.mark_later`."""
 
 
 class Draft:
     """A mutable builder for the next `ConfigState`."""
 
-    def __init__(self, base: Desired) -> None:
+    def __init__(self, base: ConfigState) -> None:
         self._base = base
         self._records: MapBuilder[str, Entry] = base.records.edit()
         self._claims: MapBuilder[str, str | tuple[str, ...]] = base.claims.edit()
@@ -336,10 +336,10 @@ class Draft:
         self._deferred: defaultdict[tuple[str, Affected], set[str]] = defaultdict(set)
         self._written: dict[int, list[str]] = {}
         self.revision = base.revision
-        self.lift = base.lift
+        self.generation_offset = base.generation_offset
 
-    def take(
-        self, entry: KeyValueEntry, sweep: FullSync | None = None, *, swept: bool = False
+    def apply_entry(
+        self, entry: KeyValueEntry, full_sync: FullSync | None = None, *, from_sync: bool = False
     ) -> bool:
         """Apply a bucket entry. Return False if it was already applied or is outdated.
 
@@ -349,45 +349,45 @@ class Draft:
             from_sync: Whether the entry came from that full read.
         """
         key, revision = entry.key, entry.revision
-        anew = False
-        if sweep is not None:
-            anew = sweep.replace and key not in sweep.seen
-            sweep.seen.add(key)
-            if revision < sweep.deleted.get(key, 0):
+        first_in_new_bucket = False
+        if full_sync is not None:
+            first_in_new_bucket = full_sync.replace and key not in full_sync.seen
+            full_sync.seen.add(key)
+            if revision < full_sync.deleted.get(key, 0):
                 return False
             if entry.value is None:
-                sweep.deleted[key] = revision
+                full_sync.deleted[key] = revision
         old = self._records.get(key)
         if old is not None and old.revision == revision and old.time == entry.time:
             return False
-        if old is not None and not anew and revision <= old.revision:
-            if sweep is not None and swept and not sweep.replace and old.revision <= sweep.floor:
-                sweep.rewound = True
+        if old is not None and not first_in_new_bucket and revision <= old.revision:
+            if full_sync is not None and from_sync and not full_sync.replace and old.revision <= full_sync.floor:
+                full_sync.rewound = True
             return False
-        self._put(key, old, None if entry.value is None else _read(entry))
-        replacing = sweep is not None and sweep.replace
+        self._put(key, old, None if entry.value is None else _decode_entry(entry))
+        replacing = full_sync is not None and full_sync.replace
         self._written.setdefault(0 if replacing else entry.commit or revision, []).append(key)
         return True
 
-    def keep(self, key: str, stored: Entry | None) -> None:
+    def set_entry(self, key: str, stored: Entry | None) -> None:
         """Set an already decoded entry, or remove the key if the entry is None."""
         self._written.setdefault(0, []).append(key)
         self._put(key, self._records.get(key), stored)
 
-    def forget(self, key: str, sweep: FullSync) -> None:
+    def remove_if_missing(self, key: str, full_sync: FullSync) -> None:
         """Remove a record that the full read did not return, unless it was written since."""
         old = self._records.get(key)
-        if old is not None and sweep.missed(key, old):
-            self.keep(key, None)
+        if old is not None and full_sync.was_deleted(key, old):
+            self.set_entry(key, None)
 
     @property
     def replaced(self) -> list[object]:
         """The old map nodes that the next state no longer shares. See `MapBuilder`."""
         return [*self._records.replaced, *self._claims.replaced]
 
-    def done(self, revision: int, bucket: str) -> tuple[Desired, StateDifference]:
+    def build(self, revision: int, bucket: str) -> tuple[ConfigState, StateDiff]:
         """Return the new state and its diff from the base. The draft must not be used afterward."""
-        desired = Desired(
+        state = ConfigState(
             records=self._records.done(),
             claims=self._claims.done(),
             revision=revision,
@@ -396,21 +396,21 @@ class Draft:
             unreadable=frozenset(self._unreadable),
             newer=self._newer,
             contested=self._contested,
-            lift=self.lift,
+            generation_offset=self.generation_offset,
             indexes={
                 **self._base.indexes,
                 **{index: table.done() for index, table in self._indexes.items()},
             },
-            summed=self._base.summed,
+            checksum_cache=self._base.checksum_cache,
         )
         for (group, affected), causes in self._deferred.items():
-            self._changed[group].update(affected(desired, causes))
-        return desired, self.difference()
+            self._changed[group].update(affected(state, causes))
+        return state, self.difference()
 
-    def difference(self) -> StateDifference:
+    def difference(self) -> StateDiff:
         """Return the diff accumulated so far."""
         changed = {group: frozenset(names) for group, names in self._changed.items() if names}
-        return StateDifference(changed, self._written)
+        return StateDiff(changed, self._written)
 
     # ---- for `Kind.index` hooks ----
 
@@ -448,19 +448,19 @@ class Draft:
 
     def claimants(self, name: str) -> tuple[str, ...]:
         """Return the keys of the records that claim a name, starting with the holder."""
-        return _all(self._claims.get(name))
+        return _as_tuple(self._claims.get(name))
 
     def _put(self, key: str, old: Entry | None, new: Entry | None) -> None:
         if old is None and new is None:
             return
         kind = kind_at(key)
         if old is not None:
-            self._total = (self._total - old.mark) % _MODULUS
+            self._total = (self._total - old.digest_part) % _MODULUS
         if new is None:
             self._records.drop(key)
         else:
             self._records.put(key, new)
-            self._total = (self._total + new.mark) % _MODULUS
+            self._total = (self._total + new.digest_part) % _MODULUS
         if isinstance(old, Skipped) or isinstance(new, Skipped):
             # Unreadable records are rare, so the set is copied only when one of them changes.
             if isinstance(self._unreadable, frozenset):
@@ -479,22 +479,22 @@ class Draft:
                 else:
                     listed.put(key, None)
         if kind.claims is not None:
-            has = () if after is None else kind.claims(after)
-            for name in () if before is None else set(kind.claims(before)).difference(has):
+            new_claims = () if after is None else kind.claims(after)
+            for name in () if before is None else set(kind.claims(before)).difference(new_claims):
                 self._claim(name, key, holds=False)
-            for name in self._claims.put_new(has, key):
+            for name in self._claims.put_new(new_claims, key):
                 self._claim(name, key, holds=True)
 
     def _claim(self, name: str, key: str, *, holds: bool) -> None:
         """Add or remove a claim on a name that is already claimed."""
-        now = self._claims.get(name)
-        if now == key:
+        current = self._claims.get(name)
+        if current == key:
             if not holds:
                 self._claims.drop(name)
             return
-        before = _all(now)
+        before = _as_tuple(current)
         claimants = {*before, key} if holds else {*before} - {key}
-        after = sorted(claimants, key=self._seniority)
+        after = sorted(claimants, key=self._claim_priority)
         self._contested += (len(after) > 1) - (len(before) > 1)
         self._claims.put(name, after[0] if len(after) == 1 else tuple(after))
         if before[0] != after[0]:
@@ -502,33 +502,33 @@ class Draft:
                 if (index := kind_at(holder).index) is not None:
                     index(self, holder, self._records.get(holder), self._records.get(holder))
 
-    def _seniority(self, key: str) -> tuple[int, str]:
+    def _claim_priority(self, key: str) -> tuple[int, str]:
         stored = self._records.get(key)
         return (0 if stored is None else stored.revision), key
 
 
-def _read(entry: KeyValueEntry) -> Entry:
+def _decode_entry(entry: KeyValueEntry) -> Entry:
     assert entry.value is not None
-    mark = mark_of(entry.key, entry.revision, entry.value)
+    digest_part = digest_part_of(entry.key, entry.revision, entry.value)
     try:
         record = decode(entry.key, entry.value)
-    except Unreadable as error:
-        return Skipped(entry.value, str(error), error.newer, entry.revision, entry.time, mark)
-    return Stored(record, entry.revision, entry.time, mark)
+    except UnreadableRecord as error:
+        return Skipped(entry.value, str(error), error.newer, entry.revision, entry.time, digest_part)
+    return Stored(record, entry.revision, entry.time, digest_part)
 
 
-def unstored(key: str, record: Record, revision: int) -> Stored:
+def provisional_entry(key: str, record: Record, revision: int) -> Stored:
     """Build an entry for a record as if it had been written at `revision`."""
-    return Stored(record, revision, 0.0, mark_of(key, revision, encode(record)))
+    return Stored(record, revision, 0.0, digest_part_of(key, revision, encode(record)))
 
 
-def mark_of(key: str, revision: int, value: bytes) -> int:
+def digest_part_of(key: str, revision: int, value: bytes) -> int:
     """Return a record's contribution to the state digest."""
     text = b"%b\0%d\0%b" % (key.encode(), revision, value)
     return int.from_bytes(blake2b(text, digest_size=_DIGEST_BYTES).digest(), "big")
 
 
-def _all(claim: str | tuple[str, ...] | None) -> tuple[str, ...]:
+def _as_tuple(claim: str | tuple[str, ...] | None) -> tuple[str, ...]:
     if claim is None:
         return ()
     return claim if isinstance(claim, tuple) else (claim,)

@@ -9,17 +9,17 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from smartgw.base.rights import UNBOUNDED, ServiceRights
-from smartgw.state.desired import Desired, StateChange, Stored
+from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
+from smartgw.state.desired import ConfigState, StateChange, Stored
 from smartgw.state.kinds import Record, kind_at
 
 MAX_CHANGE: Final = 1_000
 """The maximum number of records that NATS can store in one atomic batch."""
 
-ChangePlan = Callable[[Desired], StateChange]
-ChangeCheck = Callable[[Desired, StateChange], None]
+ChangePlan = Callable[[ConfigState], StateChange]
+ChangeCheck = Callable[[ConfigState, StateChange], None]
 """Validates a change against the current state. Raises ChangeRefused to reject it."""
-Prerequisite = Callable[[Desired, StateChange], StateChange]
+Prerequisite = Callable[[ConfigState, StateChange], StateChange]
 """Given the state and a change, returns the records to store with or before the change."""
 
 
@@ -43,10 +43,10 @@ class Authorship:
     gateway: str
     note: str = ""
     generation: int = 0
-    standing: frozenset[int] = frozenset()
+    unchanged_generations: frozenset[int] = frozenset()
     ended: bool = False
     tenants: set[str | None] = field(default_factory=set)
-    rights: ServiceRights = UNBOUNDED
+    rights: ServiceRights = UNRESTRICTED_RIGHTS
     assigns_managers: bool = False
 
 
@@ -55,8 +55,8 @@ AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", defa
 
 def authorship() -> Authorship | None:
     """Return the API call that is being handled, or None in a background task."""
-    found = AUTHORSHIP.get()
-    return None if found is None or found.ended else found
+    current = AUTHORSHIP.get()
+    return None if current is None or current.ended else current
 
 
 @contextmanager
@@ -69,11 +69,11 @@ def without_authorship() -> Iterator[None]:
         AUTHORSHIP.reset(token)
 
 
-def note_standing(desired: Desired, keys: Iterable[str]) -> None:
+def note_unchanged(state: ConfigState, keys: Iterable[str]) -> None:
     """Note on the current call that records need no write. A gateway may still reject them."""
-    if (by := authorship()) is not None:
-        found = filter(None, map(desired.stored, keys))
-        by.standing |= {stored.revision + desired.lift for stored in found}
+    if (call := authorship()) is not None:
+        entries = filter(None, map(state.stored, keys))
+        call.unchanged_generations |= {stored.revision + state.generation_offset for stored in entries}
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ class Committed:
     """A committed change. `change` holds only the records that differ from `before`."""
 
     generation: int
-    before: Desired
+    before: ConfigState
     change: StateChange
 
 
@@ -103,7 +103,7 @@ class PastWrite:
     revision: int
     time: float
     replaces: int | None
-    place: int
+    position: int
     last: bool
     by: Authorship | None
 
@@ -113,10 +113,10 @@ class ChangeRefused(Exception):
 
     status = 409
 
-    def __init__(self, reason: str, message: str, more: Mapping[str, object] | None = None) -> None:
+    def __init__(self, reason: str, message: str, extra_fields: Mapping[str, object] | None = None) -> None:
         super().__init__(message)
         self.reason = reason
-        self.more = more or {}
+        self.extra_fields = extra_fields or {}
 
 
 class StateUnavailable(Exception):
@@ -154,21 +154,21 @@ class NameTaken(Exception):
         self, name: str, holder: str | None, *, base: str | None = None, key: str = ""
     ) -> None:
         if base is not None:
-            why = f"below the base domain {base}: set its first part as the app's label instead"
+            reason = f"below the base domain {base}: set its first part as the app's label instead"
         else:
-            why = "reserved for the gateway" if holder is None else "already used by another app"
-        super().__init__(f"{name} is {why}")
+            reason = "reserved for the gateway" if holder is None else "already used by another app"
+        super().__init__(f"{name} is {reason}")
         self.name = name
         self.holder = holder
         self.key = key
 
     @classmethod
-    def by(cls, name: str, key: str) -> "NameTaken":
+    def claimed_by(cls, name: str, key: str) -> "NameTaken":
         """Build the error for a name that is claimed by the record under `key`."""
         return cls(name, kind_at(key).claimant(key), key=key)
 
 
-class DurableState(Protocol):
+class StateStore(Protocol):
     """Access to the shared state. Reads come from memory, and writes go to the bucket.
 
     Every write, deletion and commit must pass `checks`, so any of them may raise ChangeRefused.
@@ -177,7 +177,7 @@ class DurableState(Protocol):
     checks: list[ChangeCheck]
 
     @property
-    def desired(self) -> Desired:
+    def state(self) -> ConfigState:
         """The current state. Reads are cheap and work while NATS is unavailable."""
         ...
 
@@ -186,20 +186,20 @@ class DurableState(Protocol):
         """The state's maximum age in seconds: 0 while it is live, None before the first read."""
         ...
 
-    def lift(self, lift: int) -> None:
+    def offset(self, offset: int) -> None:
         """Adopt another gateway's generation offset. See `ConfigState.generation`."""
         ...
 
     @property
-    def bus_time(self) -> float | None:
+    def nats_time(self) -> float | None:
         """The current Unix time on the NATS server's clock, or None if it is unknown."""
         ...
 
-    async def changed(self, seconds: float) -> None:
+    async def wait_for_change(self, seconds: float) -> None:
         """Wait up to `seconds` for the state to change."""
         ...
 
-    async def look(self) -> None:
+    async def sync(self) -> None:
         """Wait until the local state includes all earlier writes. Raises StateUnavailable."""
         ...
 
@@ -235,7 +235,7 @@ class DurableState(Protocol):
         """
         ...
 
-    async def past(self, revision: int, key: str | None = None) -> PastWrite | None:
+    async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
         """Return the write at `revision`, or the first write to `key` at or after that revision.
 
         Returns None if the bucket no longer has the write. Raises StateUnavailable.

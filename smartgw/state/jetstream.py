@@ -19,29 +19,29 @@ HISTORY: Final = BucketKind.STATE.history
 """Versions of a record that the bucket keeps, so that changes can be rolled back."""
 ROLLUP: Final = {"Nats-Rollup": "sub"}
 """The header that makes a write purge the earlier versions of its record."""
-MARKER_SECONDS: Final = 14 * 86_400
+DELETE_MARKER_TTL: Final = 14 * 86_400
 """How long a deletion marker is kept if the bucket supports expiry (NATS 2.11 and later). A gateway
 that was offline for longer discovers the deletion with a full read.
 """
-LARGEST: Final = 65_536
+MAX_MESSAGE_BYTES: Final = 65_536
 DELETION: Final = {"KV-Operation": "DEL"}
 
-ALIVE: Final = 100
-PULL_ENDED: Final = 408
+STATUS_HEARTBEAT: Final = 100
+STATUS_PULL_EXPIRED: Final = 408
 
 NOT_FOUND: Final = 10_059
 NO_MESSAGE: Final = 10_037
 IN_USE: Final = 10_058
 WRONG_SEQUENCE: Final = frozenset((10_070, 10_071, 10_164))
 _DISABLED: Final = frozenset((10_039, 10_076, 10_023))
-_LAST = re.compile(r"wrong last sequence: ([0-9]+)")
+_LAST_SEQUENCE = re.compile(r"wrong last sequence: ([0-9]+)")
 _STATUS = re.compile(rb"NATS/1\.0 ([0-9]{3})(?: ([^\r\n]{0,100}))?")
-_GONE = re.compile(rb"\r\n(?:KV-Operation: *(?:DEL|PURGE)|Nats-Marker-Reason:)", re.IGNORECASE)
-LAST_COUNT = re.compile(rb"\r\nNats-Last-Consumer: *([0-9]{1,18})\r\n", re.IGNORECASE)
+_DELETE_MARKER = re.compile(rb"\r\n(?:KV-Operation: *(?:DEL|PURGE)|Nats-Marker-Reason:)", re.IGNORECASE)
+LAST_CONSUMER_SEQUENCE = re.compile(rb"\r\nNats-Last-Consumer: *([0-9]{1,18})\r\n", re.IGNORECASE)
 """Matches the number of delivered messages in a heartbeat."""
-LEFT = re.compile(rb"\r\nNats-Pending-Messages: *([0-9]{1,10})\r\n", re.IGNORECASE)
+PENDING_MESSAGES = re.compile(rb"\r\nNats-Pending-Messages: *([0-9]{1,10})\r\n", re.IGNORECASE)
 """Matches the number of requested messages that were not delivered when a pull expires."""
-_BATCH_PLACE = re.compile(rb"\r\nNats-Batch-Sequence: *([0-9]{1,10})\r\n")
+_BATCH_SEQUENCE = re.compile(rb"\r\nNats-Batch-Sequence: *([0-9]{1,10})\r\n")
 _COMMIT = b"\r\nNats-Batch-Commit:"
 _REPLACES = re.compile(rb"\r\nSmartgw-Replaces: *([0-9]{1,18})\r\n")
 _AUTHOR = re.compile(rb"\r\nSmartgw-Author: *([^\r]*)\r\n")
@@ -49,7 +49,7 @@ _WRITTEN = re.compile(rb"\r\nSmartgw-Written: *([0-9]{1,10}\.[0-9]{1,20})\r\n")
 _SEQUENCE = re.compile(rb"\r\nNats-Sequence: *([0-9]{1,18})\r\n")
 _STAMP = re.compile(rb"\r\nNats-Time-Stamp: *([^\r]+)\r\n")
 _NO_VALUE: Final = 404
-_SECOND = 1_000_000_000
+_NS_PER_SECOND = 1_000_000_000
 
 
 class JetStreamError(Exception):
@@ -65,10 +65,10 @@ class JetStreamError(Exception):
         return self.code in _DISABLED
 
     @property
-    def last(self) -> int | None:
+    def last_revision(self) -> int | None:
         """The current revision, if the error is that a write expected a different revision."""
-        found = _LAST.search(str(self))
-        return int(found[1]) if self.code in WRONG_SEQUENCE and found else None
+        match = _LAST_SEQUENCE.search(str(self))
+        return int(match[1]) if self.code in WRONG_SEQUENCE and match else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +87,8 @@ class Bucket:
     identity: str
     revision: int
     replicas: int
-    forgets: bool
-    writes: str
+    expires_deletions: bool
+    write_prefix: str
     atomic: bool
 
 
@@ -103,20 +103,20 @@ class DeliveryMetadata:
     pending: int
 
 
-def answer(payload: bytes) -> dict[str, Any]:
+def parse_response(payload: bytes) -> dict[str, Any]:
     """Parse a JetStream API response. Raises JetStreamError if it is an error or malformed."""
     try:
-        members = json.loads(payload)
+        response = json.loads(payload)
     except (ValueError, RecursionError):
-        members = None
-    if not isinstance(members, dict):
+        response = None
+    if not isinstance(response, dict):
         raise JetStreamError(0, "invalid response from JetStream")
-    error = members.get("error")
+    error = response.get("error")
     if isinstance(error, dict):
         text = str(error.get("description", ""))[:200]
         code = error.get("err_code", 0)
         raise JetStreamError(code if type(code) is int else 0, text)
-    return members
+    return response
 
 
 # ---- the bucket ----
@@ -132,12 +132,12 @@ def subject(bucket: str, key: str) -> str:
     return f"$KV.{bucket}.{key}"
 
 
-def bucket_question(bucket: str) -> str:
+def bucket_info_subject(bucket: str) -> str:
     """Return the subject that requests the properties of a bucket."""
     return f"$JS.API.STREAM.INFO.{stream(bucket)}"
 
 
-def create_question(
+def create_bucket_request(
     bucket: str, replicas: int, kind: BucketKind = BucketKind.STATE, after_revision: int = 0
 ) -> tuple[str, bytes]:
     """Return the request that creates a bucket if it does not exist.
@@ -155,11 +155,11 @@ def create_question(
         "max_consumers": -1,
         "max_msgs": -1,
         "max_bytes": -1,
-        "max_age": age * _SECOND,
+        "max_age": age * _NS_PER_SECOND,
         "max_msgs_per_subject": kind.history,
-        "max_msg_size": LARGEST,
+        "max_msg_size": MAX_MESSAGE_BYTES,
         "num_replicas": replicas,
-        "duplicate_window": min(120, age or 120) * _SECOND,
+        "duplicate_window": min(120, age or 120) * _NS_PER_SECOND,
         "allow_rollup_hdrs": True,
         "deny_delete": True,
         "allow_direct": True,
@@ -178,38 +178,38 @@ def direct_entry(key: str, payload: bytes, headers: bytes) -> KeyValueEntry | No
         JetStreamError: The response is an error.
     """
     code, text = status(headers) or (0, "")
-    if code == _NO_VALUE or _GONE.search(headers):
+    if code == _NO_VALUE or _DELETE_MARKER.search(headers):
         return None
     stamp = _STAMP.search(headers)
     if code or stamp is None:
         raise JetStreamError(0, text or "invalid key-value message from JetStream")
     time = _write_time(headers, datetime.fromisoformat(stamp[1].decode()).timestamp())
-    return KeyValueEntry(key, payload, number(_SEQUENCE, headers), time)
+    return KeyValueEntry(key, payload, header_number(_SEQUENCE, headers), time)
 
 
 def _write_time(headers: bytes, stored_at: float) -> float:
     """Return when a record was written. A restored record keeps its original time."""
-    found = _WRITTEN.search(headers)
-    return stored_at if found is None else float(found[1])
+    match = _WRITTEN.search(headers)
+    return stored_at if match is None else float(match[1])
 
 
-def bucket_of(members: Mapping[str, Any]) -> Bucket:
+def parse_bucket_info(response: Mapping[str, Any]) -> Bucket:
     """Parse a stream info response. Raises JetStreamError if it is malformed."""
     try:
-        config, state = members["config"], members["state"]
+        config, state = response["config"], response["state"]
         return Bucket(
-            identity=str(members["created"]),
+            identity=str(response["created"]),
             revision=int(state["last_seq"]),
             replicas=int(config["num_replicas"]),
-            forgets=bool(config.get("allow_msg_ttl", False)),
-            writes=_written_at(str(config["name"]), config.get("mirror")),
+            expires_deletions=bool(config.get("allow_msg_ttl", False)),
+            write_prefix=_write_prefix(str(config["name"]), config.get("mirror")),
             atomic=bool(config.get("allow_atomic") or config.get("mirror")),
         )
     except (KeyError, TypeError, ValueError):
         raise JetStreamError(0, "invalid stream info from JetStream") from None
 
 
-def _written_at(name: str, mirror: Mapping[str, Any] | None) -> str:
+def _write_prefix(name: str, mirror: Mapping[str, Any] | None) -> str:
     """Return the prefix for writes.
 
     Writes to a mirror go to its origin, through its domain's API (ADR-8).
@@ -225,7 +225,7 @@ def _written_at(name: str, mirror: Mapping[str, Any] | None) -> str:
 # ---- reading ----
 
 
-def consumer_question(bucket: str, name: str, start: int | None) -> tuple[str, bytes]:
+def create_consumer_request(bucket: str, name: str, start: int | None) -> tuple[str, bytes]:
     """Return the request that creates a consumer.
 
     The consumer delivers all writes from revision `start`. If `start` is None, it delivers the
@@ -239,47 +239,47 @@ def consumer_question(bucket: str, name: str, start: int | None) -> tuple[str, b
         "replay_policy": "instant",
         "mem_storage": True,
         "num_replicas": 1,
-        "inactive_threshold": 30 * _SECOND,
+        "inactive_threshold": 30 * _NS_PER_SECOND,
     }
     if start is not None:
         config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": max(1, start)}
-    question = {"stream_name": stream(bucket), "config": config, "action": "create"}
-    return f"$JS.API.CONSUMER.CREATE.{stream(bucket)}.{name}", _json(question)
+    request = {"stream_name": stream(bucket), "config": config, "action": "create"}
+    return f"$JS.API.CONSUMER.CREATE.{stream(bucket)}.{name}", _json(request)
 
 
-def consumer_info(bucket: str, name: str) -> str:
+def consumer_info_subject(bucket: str, name: str) -> str:
     """Return the subject that requests the state of a consumer."""
     return f"$JS.API.CONSUMER.INFO.{stream(bucket)}.{name}"
 
 
-def consumer_end(bucket: str, name: str) -> str:
+def consumer_delete_subject(bucket: str, name: str) -> str:
     """Return the subject that deletes a consumer."""
     return f"$JS.API.CONSUMER.DELETE.{stream(bucket)}.{name}"
 
 
-def pull(bucket: str, name: str, count: int, expires: float, beat: float) -> tuple[str, bytes]:
-    """Return the request for the next `count` messages, with a heartbeat every `beat` seconds."""
-    question = {
+def pull(bucket: str, name: str, count: int, expires: float, heartbeat: float) -> tuple[str, bytes]:
+    """Return the request for the next `count` messages, with a heartbeat every `heartbeat` seconds."""
+    request = {
         "batch": count,
-        "expires": int(expires * _SECOND),
-        "idle_heartbeat": int(beat * _SECOND),
+        "expires": int(expires * _NS_PER_SECOND),
+        "idle_heartbeat": int(heartbeat * _NS_PER_SECOND),
     }
-    return f"$JS.API.CONSUMER.MSG.NEXT.{stream(bucket)}.{name}", _json(question)
+    return f"$JS.API.CONSUMER.MSG.NEXT.{stream(bucket)}.{name}", _json(request)
 
 
 def status(headers: bytes) -> tuple[int, str] | None:
     """Parse a status message's code and text: 100 for a heartbeat, 408 for an expired pull."""
-    found = _STATUS.match(headers)
-    return None if found is None else (int(found[1]), (found[2] or b"").decode(errors="replace"))
+    match = _STATUS.match(headers)
+    return None if match is None else (int(match[1]), (match[2] or b"").decode(errors="replace"))
 
 
-def number(name: re.Pattern[bytes], headers: bytes) -> int:
+def header_number(pattern: re.Pattern[bytes], headers: bytes) -> int:
     """Return the number in the header that the pattern matches, or 0 if it is absent."""
-    found = name.search(headers)
-    return int(found[1]) if found else 0
+    match = pattern.search(headers)
+    return int(match[1]) if match else 0
 
 
-def place(reply: str) -> DeliveryMetadata:
+def parse_delivery_metadata(reply: str) -> DeliveryMetadata:
     """Parse the delivery metadata from a message's reply subject. Raises ValueError."""
     tokens = reply.split(".")
     if len(tokens) >= 11:  # with a domain and an account
@@ -291,59 +291,59 @@ def place(reply: str) -> DeliveryMetadata:
         consumer=tokens[3],
         count=count,
         revision=revision,
-        time=nanoseconds / _SECOND,
+        time=nanoseconds / _NS_PER_SECOND,
         pending=pending,
     )
 
 
 def entry(
-    bucket: str, name: str, payload: bytes, headers: bytes, where: DeliveryMetadata
+    bucket: str, name: str, payload: bytes, headers: bytes, metadata: DeliveryMetadata
 ) -> KeyValueEntry | None:
     """Return the entry in a delivered message, or None if its subject is not a bucket key."""
     prefix = subject(bucket, "")
     if not name.startswith(prefix) or len(name) == len(prefix):
         return None
-    value = None if headers and _GONE.search(headers) else payload
+    value = None if headers and _DELETE_MARKER.search(headers) else payload
     return KeyValueEntry(
-        name[len(prefix) :], value, where.revision, _write_time(headers, where.time)
+        name[len(prefix) :], value, metadata.revision, _write_time(headers, metadata.time)
     )
 
 
-def batch_place(headers: bytes) -> tuple[int, bool]:
+def batch_position(headers: bytes) -> tuple[int, bool]:
     """Return a write's 1-based position in its batch, and whether it is the last write."""
-    found = number(_BATCH_PLACE, headers)
-    return found or 1, not found or _COMMIT in headers
+    position = header_number(_BATCH_SEQUENCE, headers)
+    return position or 1, not position or _COMMIT in headers
 
 
-def past_question(bucket: str, revision: int, key: str | None) -> tuple[str, bytes]:
+def past_write_request(bucket: str, revision: int, key: str | None) -> tuple[str, bytes]:
     """Return the request for the write at `revision`, or for the next write to `key`."""
-    of_key = {} if key is None else {"next_by_subj": subject(bucket, key)}
-    return f"$JS.API.STREAM.MSG.GET.{stream(bucket)}", _json({"seq": revision, **of_key})
+    key_filter = {} if key is None else {"next_by_subj": subject(bucket, key)}
+    return f"$JS.API.STREAM.MSG.GET.{stream(bucket)}", _json({"seq": revision, **key_filter})
 
 
-def past_of(bucket: str, members: Mapping[str, Any]) -> PastWrite:
+def parse_past_write(bucket: str, response: Mapping[str, Any]) -> PastWrite:
     """Parse the response to `past_write_request`. Raises JetStreamError if it is malformed."""
     try:
-        message = members["message"]
+        message = response["message"]
         headers = base64.b64decode(message.get("hdrs", ""))
         replaces = _REPLACES.search(headers)
         return PastWrite(
             message["subject"].removeprefix(subject(bucket, "")),
-            None if _GONE.search(headers) else base64.b64decode(message.get("data", "")),
+            None if _DELETE_MARKER.search(headers) else base64.b64decode(message.get("data", "")),
             int(message["seq"]),
             datetime.fromisoformat(message["time"]).timestamp(),
             None if replaces is None else int(replaces[1]),
-            *batch_place(headers),
-            _author_in(headers),
+            *batch_position(headers),
+            _parse_author(headers),
         )
     except (AttributeError, KeyError, TypeError, ValueError):
         raise JetStreamError(0, "invalid key-value message from JetStream") from None
 
 
-def _author_in(headers: bytes) -> Authorship | None:
-    found = _AUTHOR.search(headers)
+def _parse_author(headers: bytes) -> Authorship | None:
+    match = _AUTHOR.search(headers)
     try:
-        text = base64.b64decode(found[1] if found else b"").decode()
+        text = base64.b64decode(match[1] if match else b"").decode()
         author, request_id, gateway, note = text.split("\0", 3)
     except ValueError:
         return None
@@ -354,51 +354,51 @@ def _author_in(headers: bytes) -> Authorship | None:
 
 
 def put_headers(
-    *fields: Mapping[str, str], of_key: int | None = None, of_bucket: int | None = None
+    *header_groups: Mapping[str, str], key_revision: int | None = None, bucket_revision: int | None = None
 ) -> bytes:
     """Encode the headers of a write, optionally conditional on the key's or bucket's revision."""
-    merged = {name: value for some in fields for name, value in some.items()}
-    if of_key is not None:
-        merged["Nats-Expected-Last-Subject-Sequence"] = str(of_key)
-    if of_bucket is not None:
-        merged["Nats-Expected-Last-Sequence"] = str(of_bucket)
+    merged = {name: value for group in header_groups for name, value in group.items()}
+    if key_revision is not None:
+        merged["Nats-Expected-Last-Subject-Sequence"] = str(key_revision)
+    if bucket_revision is not None:
+        merged["Nats-Expected-Last-Sequence"] = str(bucket_revision)
     lines = "".join(f"{name}: {value}\r\n" for name, value in merged.items())
     return f"NATS/1.0\r\n{lines}\r\n".encode()
 
 
-def delete_headers(bucket: Bucket, *fields: Mapping[str, str], of_key: int) -> bytes:
+def delete_headers(bucket: Bucket, *header_groups: Mapping[str, str], key_revision: int) -> bytes:
     """Return the headers for a deletion whose marker eventually expires.
 
     The deletion also purges earlier versions, which would otherwise reappear when the marker
     expires.
     """
-    expiry = {"Nats-TTL": f"{MARKER_SECONDS}s", **ROLLUP} if bucket.forgets else {}
-    return put_headers(DELETION, expiry, *fields, of_key=of_key)
+    expiry = {"Nats-TTL": f"{DELETE_MARKER_TTL}s", **ROLLUP} if bucket.expires_deletions else {}
+    return put_headers(DELETION, expiry, *header_groups, key_revision=key_revision)
 
 
-def history_fields(replaces: int, by: Authorship | None) -> dict[str, str]:
+def history_headers(replaces: int, author: Authorship | None) -> dict[str, str]:
     """Return the headers that record a write's author and the revision that it replaces."""
-    fields = {"Smartgw-Replaces": str(replaces)}
-    if by is not None:
-        told = (by.author, by.request_id, by.gateway, by.note)
-        text = "\0".join(part[:256].replace("\0", " ") for part in told)
+    headers = {"Smartgw-Replaces": str(replaces)}
+    if author is not None:
+        parts = (author.author, author.request_id, author.gateway, author.note)
+        text = "\0".join(part[:256].replace("\0", " ") for part in parts)
         # Base64 prevents caller-supplied text from injecting headers.
-        fields["Smartgw-Author"] = base64.b64encode(text.encode(errors="replace")).decode()
-    return fields
+        headers["Smartgw-Author"] = base64.b64encode(text.encode(errors="replace")).decode()
+    return headers
 
 
-def written_at(time: float) -> dict[str, str]:
+def write_time_header(time: float) -> dict[str, str]:
     """Return the header that preserves a restored record's original write time."""
     return {"Smartgw-Written": f"{time:.9f}"}
 
 
-def batch_fields(batch: str, place: int, size: int) -> dict[str, str]:
+def batch_headers(batch: str, position: int, size: int) -> dict[str, str]:
     """Return the headers for the write at 1-based `position` in a batch of `size` writes."""
     if size == 1:
         return {}
-    fields = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(place)}
-    return fields | {"Nats-Batch-Commit": "1"} if place == size else fields
+    headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(position)}
+    return headers | {"Nats-Batch-Commit": "1"} if position == size else headers
 
 
-def _json(question: Mapping[str, Any]) -> bytes:
-    return json.dumps(question, separators=(",", ":")).encode()
+def _json(request: Mapping[str, Any]) -> bytes:
+    return json.dumps(request, separators=(",", ":")).encode()

@@ -18,38 +18,38 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw_hosts.bus.client import Bus, BusAway
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
 from smartgw_hosts.bus.queue import Delivery
 
-WAITING = 10_000
+MAX_PENDING_REQUESTS = 10_000
 """The maximum number of requests in flight."""
 _NO_RESPONDERS = re.compile(rb"NATS/1\.0 503\b")
 
 
-class AnswerLost(BusAway):
+class ResponseLost(NatsUnavailable):
     """The request was sent but got no response, so it may or may not have been processed."""
 
 
-class Nobody(BusAway):
+class NoResponders(NatsUnavailable):
     """The subject has no subscribers, so the request was not processed."""
 
 
-class BusRequests:
+class NatsRequester:
     """Sends requests over a NATS client. Create it before starting the client.
 
     `inbox` is this gateway's reply subject. Its NATS user must be allowed to subscribe to
     `<inbox>.>`.
     """
 
-    def __init__(self, bus: Bus, inbox: str) -> None:
-        self._bus = bus
+    def __init__(self, nats: NatsClient, inbox: str) -> None:
+        self._nats = nats
         # The random token keeps another process with the same name from receiving our responses.
         self._prefix = f"{inbox}.{secrets.token_hex(8)}."
-        self._waiting: dict[str, asyncio.Future[Delivery]] = {}
+        self._pending: dict[str, asyncio.Future[Delivery]] = {}
         self._count = 0
-        bus.follow(f"{self._prefix}*", self._answered, WAITING)
+        nats.subscribe_raw(f"{self._prefix}*", self._on_response, MAX_PENDING_REQUESTS)
 
-    async def ask(
+    async def request(
         self, subject: str, payload: bytes = b"", *, headers: bytes = b"", timeout: float = 2.0
     ) -> Delivery:
         """Send a request and return the response.
@@ -60,35 +60,35 @@ class BusRequests:
 
         If the request cannot be sent, their base class is raised instead.
         """
-        if len(self._waiting) >= WAITING:
-            raise BusAway("too many NATS requests are pending")
+        if len(self._pending) >= MAX_PENDING_REQUESTS:
+            raise NatsUnavailable("too many NATS requests are pending")
         self._count += 1
         reply = f"{self._prefix}{self._count}"
-        answered = asyncio.get_running_loop().create_future()
-        self._waiting[reply] = answered
+        future = asyncio.get_running_loop().create_future()
+        self._pending[reply] = future
         try:
-            if not self._bus.publish(subject, payload, reply=reply, headers=headers):
-                raise BusAway("no connection to NATS")
+            if not self._nats.publish(subject, payload, reply=reply, headers=headers):
+                raise NatsUnavailable("no connection to NATS")
             async with asyncio.timeout(timeout):
-                delivery: Delivery = await answered
+                delivery: Delivery = await future
         except TimeoutError:
-            raise AnswerLost(f"no response within {timeout:g} s") from None
+            raise ResponseLost(f"no response within {timeout:g} s") from None
         finally:
-            del self._waiting[reply]
+            del self._pending[reply]
         if _NO_RESPONDERS.match(delivery.headers):
-            raise Nobody("no responders for the subject")
+            raise NoResponders("no responders for the subject")
         return delivery
 
-    def lost(self) -> None:
+    def fail_pending(self) -> None:
         """Fail all pending requests after the connection is lost."""
-        for answered in self._waiting.values():
-            if not answered.done():
-                answered.set_exception(AnswerLost("the connection to NATS was lost"))
+        for future in self._pending.values():
+            if not future.done():
+                future.set_exception(ResponseLost("the connection to NATS was lost"))
 
-    def _answered(self, delivery: Delivery) -> None:
-        answered = self._waiting.get(delivery.subject)
-        if answered is not None and not answered.done():
-            answered.set_result(delivery)
+    def _on_response(self, delivery: Delivery) -> None:
+        future = self._pending.get(delivery.subject)
+        if future is not None and not future.done():
+            future.set_result(delivery)
 
 
 class KeyValue:
@@ -105,7 +105,7 @@ class KeyValue:
 
     def __init__(
         self,
-        requests: BusRequests,
+        requests: NatsRequester,
         name: str,
         kind: BucketKind = BucketKind.STATE,
         *,
@@ -121,17 +121,17 @@ class KeyValue:
 
     async def info(self) -> Bucket:
         """Return the properties of the bucket, which must exist."""
-        return jetstream.bucket_of(await self.call(jetstream.bucket_question(self.name)))
+        return jetstream.parse_bucket_info(await self.call(jetstream.bucket_info_subject(self.name)))
 
     async def find(self) -> Bucket | None:
         """Return the properties of the bucket, or None if it does not exist."""
         response = await self.describe()
-        return jetstream.bucket_of(response) if response else None
+        return jetstream.parse_bucket_info(response) if response else None
 
     async def describe(self, **options: object) -> dict[str, Any]:
         """Return the stream information, which is empty if the bucket does not exist."""
         request = json.dumps(options).encode() if options else b""
-        subject = jetstream.bucket_question(self.name)
+        subject = jetstream.bucket_info_subject(self.name)
         return await self.call(subject, request, tolerate={jetstream.NOT_FOUND})
 
     async def create(self, replicas: int, *, after_revision: int = 0) -> Bucket | None:
@@ -139,15 +139,15 @@ class KeyValue:
 
         The first write gets the revision `after_revision` + 1.
         """
-        request = jetstream.create_question(self.name, replicas, self._kind, after_revision)
+        request = jetstream.create_bucket_request(self.name, replicas, self._kind, after_revision)
         response = await self.call(*request, tolerate={jetstream.IN_USE})
-        return jetstream.bucket_of(response) if response else None
+        return jetstream.parse_bucket_info(response) if response else None
 
     async def update(self, description: Mapping[str, Any], **changes: object) -> Bucket:
         """Change the stream's configuration. `description` is the result of `describe`."""
         config = json.dumps(description["config"] | changes, separators=(",", ":"))
         subject = f"$JS.API.STREAM.UPDATE.{jetstream.stream(self.name)}"
-        return jetstream.bucket_of(await self.call(subject, config.encode()))
+        return jetstream.parse_bucket_info(await self.call(subject, config.encode()))
 
     async def keys(self, pattern: str = ">") -> list[str] | None:
         """Return the keys that match a subject pattern, or None if the bucket does not exist."""
@@ -165,7 +165,7 @@ class KeyValue:
         stream = jetstream.stream(self.name)
         subject = f"$JS.API.DIRECT.GET.{stream}.{jetstream.subject(self.name, key)}"
         with self._guard(subject):
-            delivery = await self._requests.ask(subject, timeout=self.timeout)
+            delivery = await self._requests.request(subject, timeout=self.timeout)
             return jetstream.direct_entry(key, delivery.payload, delivery.headers)
 
     async def put(
@@ -200,11 +200,11 @@ class KeyValue:
     ) -> dict[str, Any]:
         """Send a request. Return the response, which is empty for an error code in `tolerate`."""
         with self._guard(subject):
-            delivery = await self._requests.ask(
+            delivery = await self._requests.request(
                 subject, payload, headers=headers, timeout=self.timeout
             )
             try:
-                response = jetstream.answer(delivery.payload)
+                response = jetstream.parse_response(delivery.payload)
             except JetStreamError as error:
                 if error.code in tolerate:
                     return {}

@@ -14,7 +14,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw_hosts.protocol.strict_json import parse_object
 
 if TYPE_CHECKING:
-    from smartgw.state.desired import Desired, Draft, Entry, StateChange
+    from smartgw.state.desired import ConfigState, Draft, Entry, StateChange
 
 VERSION: Final = 2
 """The highest format version that this gateway reads."""
@@ -30,7 +30,7 @@ HasFile = Callable[[str], bool]
 """Returns whether a file is in `plugins.dir`."""
 
 
-class Unreadable(ValueError):
+class UnreadableRecord(ValueError):
     """This version cannot read a stored record. `newer` is true if a newer version wrote it."""
 
     def __init__(self, detail: str, *, newer: bool = False) -> None:
@@ -60,8 +60,8 @@ class Staging:
     with_facts: Callable[[Any, Any], Record | None] = lambda old, _: old
     with_narrower_facts: Callable[[Any, Any], Record | None] = lambda old, _: old
     with_later_facts: Callable[[Any, Any, Any], Record | None] = lambda old, _before, _after: old
-    missing_file: "Callable[[Desired, str, HasFile], str | None] | None" = None
-    locked: "Callable[[Desired, Callable[[str], bool]], Iterable[tuple[str, str]]]" = lambda *_: ()
+    missing_file: "Callable[[ConfigState, str, HasFile], str | None] | None" = None
+    locked: "Callable[[ConfigState, Callable[[str], bool]], Iterable[tuple[str, str]]]" = lambda *_: ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,7 +86,7 @@ class Kind(Generic[R]):
         path: Returns the name of the record under a key in change documents. None stands for the
             key with slashes.
         references: Returns the keys of the records that a record needs.
-        listed: Returns whether `Desired.listed` includes a record. List the few records that writes
+        listed: Returns whether `ConfigState.listed` includes a record. List the few records that writes
             look for, so that no write has to scan the whole state.
         index: Gets a draft, a key, and its old and new entry. Updates the feature's indexes, and
             marks what else the change affects. Both entries are the same one if the record only
@@ -119,13 +119,13 @@ class Kind(Generic[R]):
     parent: Callable[[str], str | None] = lambda _: None
     quota: str | None = None
     path: Callable[[str], str | None] = lambda _: None
-    references: "Callable[[Desired, R], Iterable[str]]" = lambda *_: ()
+    references: "Callable[[ConfigState, R], Iterable[str]]" = lambda *_: ()
     listed: Callable[[R], bool] | None = None
     index: "Callable[[Draft, str, Entry | None, Entry | None], None] | None" = None
     claims: Callable[[R], tuple[str, ...]] | None = None
     claimant: Callable[[str], str] = str
     check_names: Callable[[R, Reserved], None] = lambda *_: None
-    implied: "Callable[[Desired, StateChange], StateChange] | None" = None
+    implied: "Callable[[ConfigState, StateChange], StateChange] | None" = None
     frees_quota: Callable[[R | None], bool] = lambda record: record is None
     parts: Callable[[R], Iterable[str]] = lambda _: ()
     is_part: bool = False
@@ -199,17 +199,17 @@ def claims_of(record: Record | None) -> tuple[str, ...]:
     return () if claims is None else claims(record)
 
 
-def form_of(record: Record) -> int:
+def format_version_of(record: Record) -> int:
     """Return the format version that a gateway must support to read a record."""
     return kind_for(record).version_of(record)
 
 
-def readable_forms() -> dict[str, int]:
+def readable_formats() -> dict[str, int]:
     """Return the highest format version that this gateway reads, by prefix."""
     return {kind.prefix: kind.version for kind in all_kinds()}
 
 
-def subject_of(key: str) -> str:
+def describe_key(key: str) -> str:
     """Return a human-readable description of the record under a key, or the key itself."""
     if (describe := kind_at(key).describe) is not None:
         with suppress(ValueError):
@@ -238,26 +238,26 @@ def decode(key: str, value: bytes) -> Record:
             write.
     """
     if len(value) > MAX_BYTES:
-        raise Unreadable(f"larger than {MAX_BYTES} bytes")
+        raise UnreadableRecord(f"larger than {MAX_BYTES} bytes")
     try:
-        members = parse_object(value, MAX_VALUES)
+        fields = parse_object(value, MAX_VALUES)
     except ValueError as error:
-        raise Unreadable(str(error)) from None
-    version = members.get("v")
+        raise UnreadableRecord(str(error)) from None
+    version = fields.get("v")
     if type(version) is not int or version < 1:
-        raise Unreadable("v: must be a format version of 1 or more")
+        raise UnreadableRecord("v: must be a format version of 1 or more")
     if version > VERSION:
-        raise Unreadable(
+        raise UnreadableRecord(
             f"format version {version} is not supported; this gateway reads up to {VERSION}",
             newer=True,
         )
     kind = kind_at(key)
     if kind is _UNKNOWN:
-        raise Unreadable(f"kind {kind_of(key)[:40]!a} is not known")
+        raise UnreadableRecord(f"kind {kind_of(key)[:40]!a} is not known")
     try:
-        record = kind.read(members)
+        record = kind.read(fields)
         if kind.key(record) != key:
             raise ValueError("the record's content does not match its key")
     except ValueError as error:
-        raise Unreadable(str(error)) from None
+        raise UnreadableRecord(str(error)) from None
     return record

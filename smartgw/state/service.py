@@ -8,26 +8,26 @@ from typing import Any, Protocol
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.metrics import Family, counter, gauge
-from smartgw.base.telemetry.problem import PartFault, Severity
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.base.telemetry.problem import Finding, Severity
+from smartgw.state.desired import ConfigState, StateDiff
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
-from smartgw.state.disk.cache import Decisions, LastDesired
+from smartgw.state.disk.cache import SavedState, StateFileWriter
 from smartgw.state.disk.folder import BundleWriter
 from smartgw.state.problems import DISK_FULL, STATE_DOWN
-from smartgw.state.store import Store
+from smartgw.state.store import JetStreamStore
 from smartgw.state.view import OnChange
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.bus.client import NatsClient
 
 _log = logging.getLogger(__name__)
 
-MakeBus = Callable[[Callable[[bool], None]], Bus]
+NatsFactory = Callable[[Callable[[bool], None]], NatsClient]
 
 
 class StateSource(Protocol):
     """A source of state: the bucket or bundles. `JetStreamStore` documents the properties."""
 
     @property
-    def desired(self) -> Desired: ...
+    def state(self) -> ConfigState: ...
 
     @property
     def loaded(self) -> bool: ...
@@ -44,34 +44,34 @@ class StateSource(Protocol):
     @property
     def counters(self) -> Mapping[str, int]: ...
 
-    def faults(self) -> Iterator[PartFault]: ...
+    def findings(self) -> Iterator[Finding]: ...
 
 
-class FollowedState(ABC):
+class SyncedState(ABC):
     """A gateway's state, kept in sync with any source and optionally cached on disk."""
 
-    def __init__(self, source: StateSource, kept: BundleWriter[Any] | None) -> None:
+    def __init__(self, source: StateSource, disk_cache: BundleWriter[Any] | None) -> None:
         self.source = source
-        self._kept = kept
+        self._disk_cache = disk_cache
 
     @abstractmethod
-    async def load(self) -> Desired | None:
+    async def load(self) -> ConfigState | None:
         """Return the state cached before the restart, if any. Never raises."""
 
     async def start(self) -> None:
         """Start syncing from the source in the background."""
-        if self._kept is not None:
+        if self._disk_cache is not None:
             # Persist an empty state too, or a restart without the source would wait for it.
-            self._kept.start(lambda: self.loaded)
+            self._disk_cache.start(lambda: self.loaded)
 
     async def stop(self) -> None:
         """Stop syncing and flush to disk. Later calls do nothing."""
         await self.hand_over()
 
-    async def on_disk(self) -> None:
+    async def wait_until_saved(self) -> None:
         """Wait until the current state is saved in `state.dir`, if configured. Raises OSError."""
-        if self._kept is not None:
-            await self._kept.on_disk()
+        if self._disk_cache is not None:
+            await self._disk_cache.wait_until_saved()
 
     @property
     def loaded(self) -> bool:
@@ -81,67 +81,67 @@ class FollowedState(ABC):
     @property
     def known(self) -> bool:
         """Whether a state is available for serving, either from the source or from disk."""
-        return self.loaded or (self._kept is not None and self._kept.restored is not None)
+        return self.loaded or (self._disk_cache is not None and self._disk_cache.restored is not None)
 
-    def faults(self) -> Iterator[PartFault]:
+    def findings(self) -> Iterator[Finding]:
         """Yield the current findings for the source and the disk cache."""
         if self.known:
-            yield from self.source.faults()
-        if self._kept is not None and self._kept.fault:
-            yield PartFault(DISK_FULL, {"why": f"the shared state {self._kept.fault}"})
+            yield from self.source.findings()
+        if self._disk_cache is not None and self._disk_cache.fault:
+            yield Finding(DISK_FULL, {"why": f"the shared state {self._disk_cache.fault}"})
 
     def summary(self) -> dict[str, Any] | None:
         """Return the summary that `/readyz` reports for comparing gateways."""
-        return self._facts()
+        return self._summary_fields()
 
     async def hand_over(self) -> None:
         """Flush pending changes to disk for the next gateway process."""
-        if self._kept is not None:
-            await self._kept.stop()
+        if self._disk_cache is not None:
+            await self._disk_cache.stop()
 
     def missing(self) -> Sequence[str]:
         """Return the reasons that no state is available, one per line."""
         if self.known:
             return ()
-        kept = () if self._kept is None else (self._kept.missing(),)
-        return (f"state: {self.source.fault}", *kept)
+        disk_reasons = () if self._disk_cache is None else (self._disk_cache.missing_reason(),)
+        return (f"state: {self.source.fault}", *disk_reasons)
 
-    def _facts(self) -> dict[str, Any]:
-        desired, age = self.source.desired, self.source.age
+    def _summary_fields(self) -> dict[str, Any]:
+        state, age = self.source.state, self.source.age
         return {
-            "digest": desired.digest,
-            "revision": desired.revision,
+            "digest": state.digest,
+            "revision": state.revision,
             "age_seconds": None if age is None else round(age, 1),
         }
 
     def status(self) -> dict[str, Any]:
         """Return the shared state section of the status."""
-        desired = self.source.desired
+        state = self.source.state
         return {
-            **self._facts(),
-            "records": len(desired.records),
-            "unreadable_records": desired.skipped,
-            "hostname_conflicts": desired.contested,
+            **self._summary_fields(),
+            "records": len(state.records),
+            "unreadable_records": state.skipped,
+            "hostname_conflicts": state.contested,
             "error": self.source.fault or None,
-            "snapshot": None if self._kept is None else self._kept.status(),
+            "snapshot": None if self._disk_cache is None else self._disk_cache.status(),
             **self.source.counters,
         }
 
     def families(self) -> Iterable[Family]:
         """Yield the metric families for the shared state."""
-        desired, counters, age = self.source.desired, self.source.counters, self.source.age
+        state, counters, age = self.source.state, self.source.counters, self.source.age
         yield gauge(
-            "smartgw_state_records", "Records in the applied shared state.", len(desired.records)
+            "smartgw_state_records", "Records in the applied shared state.", len(state.records)
         )
         yield gauge(
             "smartgw_state_unreadable_records",
             "Shared state records that this version cannot read.",
-            desired.skipped,
+            state.skipped,
         )
         yield gauge(
             "smartgw_state_revision",
             "Revision of the last applied write to the shared state.",
-            desired.revision,
+            state.revision,
         )
         yield gauge(
             "smartgw_state_watch_up",
@@ -154,11 +154,11 @@ class FollowedState(ABC):
                 "Upper bound on how stale the local copy of the shared state is.",
                 age,
             )
-        for name, text in _COUNTED.items():
+        for name, text in _COUNTER_HELP.items():
             yield counter(f"smartgw_state_{name}_total", text, counters[name])
 
 
-class SharedState(FollowedState):
+class SharedState(SyncedState):
     """The shared state backed by a JetStream bucket. Call `load` and then `start`.
 
     `create_nats(on_state)` returns a dedicated NATS client. `on_change` works as in `StateCache`.
@@ -166,104 +166,104 @@ class SharedState(FollowedState):
     unavailable.
     """
 
-    _kept: LastDesired | None
+    _disk_cache: StateFileWriter | None
 
     def __init__(
         self,
         settings: Settings,
-        make_bus: MakeBus,
+        create_nats: NatsFactory,
         on_change: OnChange,
         on_loaded: Callable[[], None],
     ) -> None:
-        self._bus = make_bus(lambda connected: self.store.on_bus(connected))
-        self.store = Store(
-            self._bus,
+        self._nats = create_nats(lambda connected: self.store.on_connection_change(connected))
+        self.store = JetStreamStore(
+            self._nats,
             f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}",
             bucket=settings.state.bucket,
             replicas=settings.state.replicas,
             reconcile=settings.state.resync_interval,
-            reserved=reserved(settings),
-            on_change=self._changed,
+            reserved=reserved_names(settings),
+            on_change=self._handle_change,
             on_loaded=on_loaded,
-            on_absent=None if settings.state.required else self._absent,
+            on_absent=None if settings.state.required else self._on_jetstream_missing,
         )
         self._on_change = on_change
         self._on_loaded = on_loaded
-        self._without = False
-        self._untrusting = (
+        self._no_jetstream = False
+        self._needs_stored_enrollments = (
             settings.enrollment.mode == "required" and settings.enrollment.file is None
         )
-        self._restored: Decisions | None = None
+        self._restored: SavedState | None = None
         super().__init__(self.store, None)
         if settings.state.dir is not None:
-            self._kept = LastDesired(
+            self._disk_cache = StateFileWriter(
                 settings.state.dir,
                 BundleScope(settings.cluster, settings.gateway, ALL_TENANTS),
                 settings.identity.seed_file,
-                lambda: self.store.desired,
+                lambda: self.store.state,
             )
 
-    async def load(self) -> Desired | None:
-        if self._kept is None:
+    async def load(self) -> ConfigState | None:
+        if self._disk_cache is None:
             return None
-        self._restored = await self._kept.restore()
+        self._restored = await self._disk_cache.restore()
         if self._restored is None:
             return None
-        self.store.restore(self._restored.desired, self._restored.time)
-        return self._restored.desired
+        self.store.restore(self._restored.state, self._restored.time)
+        return self._restored.state
 
     async def start(self) -> None:
         self.store.start()
         await super().start()
-        await self._bus.start()
+        await self._nats.start()
 
     async def stop(self) -> None:
         await super().stop()
         await self.store.stop()
-        await self._bus.stop()
+        await self._nats.stop()
 
     @property
     def loaded(self) -> bool:
         """Whether the bucket has been read, or JetStream is known to be unavailable."""
-        return self.store.loaded or self._without
+        return self.store.loaded or self._no_jetstream
 
-    def faults(self) -> Iterator[PartFault]:
-        if not self._off:
-            yield from super().faults()
-        elif self._untrusting:
-            yield PartFault(STATE_DOWN, _NO_HOST, severity=Severity.CRITICAL)
+    def findings(self) -> Iterator[Finding]:
+        if not self._is_disabled:
+            yield from super().findings()
+        elif self._needs_stored_enrollments:
+            yield Finding(STATE_DOWN, _NO_ENROLLMENT_DETAILS, severity=Severity.CRITICAL)
 
     def summary(self) -> dict[str, Any] | None:
         """Return the state summary, or None if JetStream is unavailable."""
-        return None if self._off else self._facts()
+        return None if self._is_disabled else self._summary_fields()
 
     @property
-    def _off(self) -> bool:
-        return self._without and not self.store.loaded
+    def _is_disabled(self) -> bool:
+        return self._no_jetstream and not self.store.loaded
 
-    def _absent(self) -> None:
+    def _on_jetstream_missing(self) -> None:
         """Continue without shared state, because JetStream is unavailable and not required."""
-        if not self._without and (
-            self._restored is None or not len(self._restored.desired.records)
+        if not self._no_jetstream and (
+            self._restored is None or not len(self._restored.state.records)
         ):
-            self._without = True
+            self._no_jetstream = True
             _log.info(
                 "state: JetStream is not enabled in NATS, so apps and hosts cannot be registered"
             )
             self._on_loaded()
 
-    def _changed(self, desired: Desired, difference: StateDifference) -> None:
-        if self._kept is not None:
-            self._kept.mark_dirty()
-        self._on_change(desired, difference)
+    def _handle_change(self, state: ConfigState, diff: StateDiff) -> None:
+        if self._disk_cache is not None:
+            self._disk_cache.mark_dirty()
+        self._on_change(state, diff)
 
 
-_NO_HOST = {
+_NO_ENROLLMENT_DETAILS = {
     "why": "JetStream is not enabled in NATS",
     "effect": "Hosts cannot be enrolled, so no host is trusted.",
     "next": "Start nats-server with -js, or set enrollment.file.",
 }
-_COUNTED = {
+_COUNTER_HELP = {
     "changes": "Changes applied to the shared state.",
     "resyncs": "Full reads of the shared state bucket.",
     "missed_changes": "Missed changes found by a full read.",
@@ -274,6 +274,6 @@ _COUNTED = {
 }
 
 
-def reserved(settings: Settings) -> Reserved:
+def reserved_names(settings: Settings) -> Reserved:
     """Return the names that no app may claim."""
     return Reserved.of(settings.base_domains, settings.hostnames)

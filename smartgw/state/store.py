@@ -17,15 +17,15 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from smartgw.base.reserved_names import Reserved
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.state import jetstream
 from smartgw.state.desired import (
-    Desired,
+    ConfigState,
     Skipped,
     StateChange,
     Stored,
     is_newer,
-    mark_of,
+    digest_part_of,
     record_of,
 )
 from smartgw.state.interface import (
@@ -43,8 +43,8 @@ from smartgw.state.interface import (
     without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import AnswerLost, BusRequests, KeyValue
-from smartgw.state.kinds import Record, all_kinds, claims_of, encode, key_of, kind_at, subject_of
+from smartgw.state.keyvalue import ResponseLost, NatsRequester, KeyValue
+from smartgw.state.kinds import Record, all_kinds, claims_of, encode, key_of, kind_at, describe_key
 from smartgw.state.problems import (
     HOSTNAME_CONFLICT,
     STATE_DOWN,
@@ -52,39 +52,39 @@ from smartgw.state.problems import (
     STATE_UNREPLICATED,
 )
 from smartgw.state.tenant_queue import TenantQueue
-from smartgw.state.view import TURN, OnChange, StateCache
-from smartgw.state.watcher import BucketFollower, Lost, bucket_lost
-from smartgw_hosts.bus.client import Bus, BusAway
+from smartgw.state.view import PAUSE_KEY, OnChange, StateCache
+from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
 from smartgw_hosts.tasks import wait_at_most
 
-ANSWER_TIMEOUT: Final = 2.0
+RESPONSE_TIMEOUT: Final = 2.0
 """The timeout in seconds for the response to a single write."""
-LONGEST: Final = 8.0
+CHANGE_TIMEOUT: Final = 8.0
 """The timeout in seconds for a change, including retries, before it fails as unavailable."""
-_MOST_SENT: Final = 32
+_MAX_CONCURRENT_WRITES: Final = 32
 """The limit on concurrent writes, so that response times do not include a long queue."""
-UNDER_WAY: Final = 0.02
+CONFLICT_RETRY_DELAY: Final = 0.02
 """Seconds to let a concurrent write to the same key complete before retrying."""
-SHOWN_RECORDS: Final = 3
+MAX_NAMED_RECORDS: Final = 3
 """The number of records to name in a problem message."""
-SHOWN: Final = 20
+CONFIRMATION_POLLS: Final = 20
 """How often to poll for a write whose response was lost, over one more response timeout."""
-_UNCONFIRMED: Final = 512 << 10
+_MAX_UNACKED_BYTES: Final = 512 << 10
 """Bytes of a batch to send before waiting for an acknowledgment. The client buffers 1 MiB."""
-_LOST_BEFORE_TURN: Final = 2
+_CONFLICTS_BEFORE_PAUSE: Final = 2
 """The number of conflicts after which a batch asks other writers to pause."""
 
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class _Way:
+class _WriteProgress:
     """The progress of a change. Once `sent` is true, it may be stored even if the call fails."""
 
     sent: bool = False
 
 
-class Store:
+class JetStreamStore:
     """Implements `StateStore` on a JetStream bucket. Create it before starting the NATS client.
 
     Args:
@@ -98,7 +98,7 @@ class Store:
 
     def __init__(
         self,
-        bus: Bus,
+        nats: NatsClient,
         inbox: str,
         *,
         bucket: str,
@@ -112,38 +112,38 @@ class Store:
         self.reserved = reserved
         self.checks: list[ChangeCheck] = []
         self.prerequisites: list[Prerequisite] = []
-        self._bus = bus
+        self._nats = nats
         self._name = bucket
         self._replicas = replicas
-        self.requests = BusRequests(bus, f"{inbox}.r")
-        self._kv = KeyValue(self.requests, bucket, timeout=ANSWER_TIMEOUT)
-        self._read = asyncio.Event()
+        self.requests = NatsRequester(nats, f"{inbox}.r")
+        self._kv = KeyValue(self.requests, bucket, timeout=RESPONSE_TIMEOUT)
+        self._loaded_event = asyncio.Event()
         self._on_loaded = on_loaded
-        self._view = StateCache(on_change, self._loaded, lambda: self._follower.behind)
+        self._view = StateCache(on_change, self._handle_loaded, lambda: self._follower.behind)
         self._follower = BucketFollower(
-            bus,
+            nats,
             self.requests,
             inbox=f"{inbox}.p",
             bucket=bucket,
             replicas=replicas,
-            taker=self._view,
+            sink=self._view,
             reconcile=reconcile,
             on_absent=on_absent,
         )
         self._restored_at: float | None = None
-        self._claiming = asyncio.Lock()
-        self._sending = asyncio.Semaphore(_MOST_SENT)
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._claim_lock = asyncio.Lock()
+        self._send_slots = asyncio.Semaphore(_MAX_CONCURRENT_WRITES)
+        self._key_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._tenants = TenantQueue()
-        self._write_fault = ""
+        self._write_error = ""
         self._counters = dict.fromkeys(("writes", "conflicts", "write_failures"), 0)
 
-    def restore(self, desired: Desired, at: float) -> None:
+    def restore(self, state: ConfigState, saved_at: float) -> None:
         """Apply a state that was saved to disk at Unix time `saved_at`. Call this
         before `start`.
         """
-        self._view.restore(desired)
-        self._restored_at = at
+        self._view.restore(state)
+        self._restored_at = saved_at
 
     def start(self) -> None:
         """Start watching the bucket in the background."""
@@ -154,24 +154,24 @@ class Store:
         await self._follower.stop()
         self._view.stop()
 
-    def _loaded(self) -> None:
-        self._read.set()
+    def _handle_loaded(self) -> None:
+        self._loaded_event.set()
         self._on_loaded()
 
-    def on_bus(self, connected: bool) -> None:
+    def on_connection_change(self, connected: bool) -> None:
         """Handle a change in the NATS connection state."""
         if not connected:
-            self.requests.lost()
+            self.requests.fail_pending()
             self._follower.disconnected()
 
-    def lift(self, lift: int) -> None:
-        self._view.lift(lift)
+    def offset(self, offset: int) -> None:
+        self._view.offset(offset)
 
     # ---- reading ----
 
     @property
-    def desired(self) -> Desired:
-        return self._view.desired
+    def state(self) -> ConfigState:
+        return self._view.state
 
     @property
     def loaded(self) -> bool:
@@ -197,7 +197,7 @@ class Store:
         return None if self._restored_at is None else max(0.0, time.time() - self._restored_at)
 
     @property
-    def bus_time(self) -> float | None:
+    def nats_time(self) -> float | None:
         offset = self._follower.kv.clock_offset
         return None if offset is None else time.monotonic() + offset
 
@@ -206,244 +206,244 @@ class Store:
         """The change, read and write counters for metrics."""
         return {**self._view.counters, **self._follower.counters, **self._counters}
 
-    def faults(self) -> Iterator[PartFault]:
+    def findings(self) -> Iterator[Finding]:
         """Yield the current findings about the bucket and its records."""
-        desired, age, bucket = self.desired, self.age, self._follower.bucket
+        state, age, bucket = self.state, self.age, self._follower.bucket
         if self._follower.needs_restore:
             effect = "Apps are served from the gateways' own copies, and changes are rejected."
             yield bucket_lost(self._name, self.fault, effect)
-        elif why := self.fault or self._write_fault:
-            old = f" from {age:.0f} s ago" if age else ""
-            effect = f"Apps are served from the last known state{old}, and changes are rejected."
+        elif reason := self.fault or self._write_error:
+            age_note = f" from {age:.0f} s ago" if age else ""
+            effect = f"Apps are served from the last known state{age_note}, and changes are rejected."
             step = "Check that most NATS servers are up. On a gateway's machine: smartgw buckets"
-            facts: dict[str, object] = {"why": why, "effect": effect, "next": step}
-            yield PartFault(STATE_DOWN, facts)
-        if desired.skipped:
-            some = ", ".join(map(subject_of, heapq.nsmallest(SHOWN_RECORDS, desired.unreadable)))
-            more = ", ..." if desired.skipped > SHOWN_RECORDS else ""
-            facts = {"count": desired.skipped, "records": some + more}
-            yield PartFault(STATE_UNREADABLE, facts)
-        if desired.contested:
-            yield PartFault(HOSTNAME_CONFLICT, {"count": desired.contested})
+            details: dict[str, object] = {"why": reason, "effect": effect, "next": step}
+            yield Finding(STATE_DOWN, details)
+        if state.skipped:
+            names = ", ".join(map(describe_key, heapq.nsmallest(MAX_NAMED_RECORDS, state.unreadable)))
+            ellipsis = ", ..." if state.skipped > MAX_NAMED_RECORDS else ""
+            details = {"count": state.skipped, "records": names + ellipsis}
+            yield Finding(STATE_UNREADABLE, details)
+        if state.contested:
+            yield Finding(HOSTNAME_CONFLICT, {"count": state.contested})
         if bucket is not None and bucket.replicas < self._replicas:
-            facts = {"there": bucket.replicas, "wanted": self._replicas, "bucket": self._name}
-            yield PartFault(STATE_UNREPLICATED, facts)
+            details = {"there": bucket.replicas, "wanted": self._replicas, "bucket": self._name}
+            yield Finding(STATE_UNREPLICATED, details)
 
     # ---- writing ----
 
-    async def changed(self, seconds: float) -> None:
-        await wait_at_most(self._view.news, seconds)
+    async def wait_for_change(self, seconds: float) -> None:
+        await wait_at_most(self._view.updated, seconds)
 
-    async def look(self) -> None:
+    async def sync(self) -> None:
         if self.fault:
             raise StateUnavailable(self.fault)
         try:
-            async with asyncio.timeout(LONGEST):
-                await self._look()
+            async with asyncio.timeout(CHANGE_TIMEOUT):
+                await self._sync()
                 # Received entries are applied after a short delay.
-                await self._view.in_force(self._follower.seen, ANSWER_TIMEOUT)
-        except (TimeoutError, Lost, BusAway, JetStreamError) as error:
-            raise StateUnavailable(str(error) or f"timed out after {LONGEST:g} s") from None
+                await self._view.wait_until_applied(self._follower.seen, RESPONSE_TIMEOUT)
+        except (TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError) as error:
+            raise StateUnavailable(str(error) or f"timed out after {CHANGE_TIMEOUT:g} s") from None
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
-        return await self._counted(key_of(record), lambda way: self._write(record, expect, way))
+        return await self._run_change(key_of(record), lambda progress: self._write(record, expect, progress))
 
     async def delete(self, key: str, expect: int | None = None) -> Stored | None:
-        return await self._counted(key, lambda way: self._delete(key, expect, way))
+        return await self._run_change(key, lambda progress: self._delete(key, expect, progress))
 
     async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
-        return await self._counted("", lambda way: self._commit(plan, way, dry_run))
+        return await self._run_change("", lambda progress: self._commit(plan, progress, dry_run))
 
-    async def past(self, revision: int, key: str | None = None) -> PastWrite | None:
-        subject, question = jetstream.past_question(self._name, revision, key)
+    async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
+        subject, request = jetstream.past_write_request(self._name, revision, key)
         try:
-            async with self._sending:
-                return jetstream.past_of(self._name, await self._kv.call(subject, question))
-        except (BusAway, JetStreamError) as error:
+            async with self._send_slots:
+                return jetstream.parse_past_write(self._name, await self._kv.call(subject, request))
+        except (NatsUnavailable, JetStreamError) as error:
             if isinstance(error, JetStreamError) and error.code == jetstream.NO_MESSAGE:
                 return None
             raise StateUnavailable(self.fault or f"{subject}: {error}") from None
 
-    async def _counted(self, key: str, change: Callable[[_Way], Awaitable[T]]) -> T:
-        way = _Way()
+    async def _run_change(self, key: str, change: Callable[[_WriteProgress], Awaitable[T]]) -> T:
+        progress = _WriteProgress()
         # Serialize writes to a key, because concurrent writers would keep forcing each other to
         # retry.
-        turn = self._turns.setdefault(key, asyncio.Lock())
-        by = authorship()
+        key_lock = self._key_locks.setdefault(key, asyncio.Lock())
+        call = authorship()
         try:
-            async with asyncio.timeout(LONGEST):
+            async with asyncio.timeout(CHANGE_TIMEOUT):
                 if self._restored_at is not None:
                     # The NATS servers may have restarted too, and need a few seconds to elect
                     # leaders.
-                    await self._read.wait()
-                async with self._tenants.turn(None if by is None else by.rights.tenants), turn:
-                    await self._give_way()
-                    stored = await change(way)
+                    await self._loaded_event.wait()
+                async with self._tenants.admit(None if call is None else call.rights.tenants), key_lock:
+                    await self._wait_for_pause()
+                    stored = await change(progress)
         except (Conflict, NameTaken):
             self._counters["conflicts"] += 1
             raise
-        except (StateUnavailable, TimeoutError, Lost, BusAway, JetStreamError) as error:
+        except (StateUnavailable, TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError) as error:
             self._counters["write_failures"] += 1
-            reason = str(error) or f"timed out after {LONGEST:g} s"
+            reason = str(error) or f"timed out after {CHANGE_TIMEOUT:g} s"
             # The follower reports a lost bucket, and stops doing so once it is restored.
-            self._write_fault = "" if self._follower.needs_restore else reason
-            raise StateUnavailable(reason, sent=way.sent) from None
-        self._write_fault = ""
+            self._write_error = "" if self._follower.needs_restore else reason
+            raise StateUnavailable(reason, sent=progress.sent) from None
+        self._write_error = ""
         return stored
 
-    async def _write(self, record: Record, expect: int | None, way: _Way) -> Stored:
+    async def _write(self, record: Record, expect: int | None, progress: _WriteProgress) -> Stored:
         key, value = key_of(record), encode(record)
         deleted = 0
-        claiming = fresh = prepared = False
+        holds_claim_lock = synced = prepared = False
         try:
             while True:
                 try:
-                    found = self._found(key, expect)
-                    alone = self._claims(record, found) or _by_tenant(key, record)
-                    self._check(self._view.current() or self.desired, {key: record})
+                    existing = self._existing_entry(key, expect)
+                    exclusive = self._claims_new_names(record, existing) or _is_guarded_tenant_write(key, record)
+                    self._check(self._view.current() or self.state, {key: record})
                 except (Conflict, NameTaken, ChangeRefused):
-                    if fresh:
+                    if synced:
                         raise
                     # Sync and retry, because another gateway may have already removed the cause.
-                    fresh = await self._look()
+                    synced = await self._sync()
                     continue
-                if isinstance(found, Stored) and found.record == record:
-                    if fresh:
-                        return found
+                if isinstance(existing, Stored) and existing.record == record:
+                    if synced:
+                        return existing
                     # Sync before skipping the write, because another gateway may have changed the
                     # record.
-                    fresh = await self._look()
+                    synced = await self._sync()
                     continue
                 if not prepared and self._prerequisites(
-                    self._view.current() or self.desired, {key: record}
+                    self._view.current() or self.state, {key: record}
                 ):
                     prepared = True
                     await self._commit(
-                        lambda now: self._prerequisites(now, {key: record}), _Way(), dry_run=False
+                        lambda now: self._prerequisites(now, {key: record}), _WriteProgress(), dry_run=False
                     )
                     continue
                 if await self._write_implied({key: record}):
                     continue
-                if alone and not claiming:
-                    await self._claiming.acquire()
-                    claiming = True
+                if exclusive and not holds_claim_lock:
+                    await self._claim_lock.acquire()
+                    holds_claim_lock = True
                     continue  # the state may have changed while waiting for the lock
-                base = deleted if found is None else found.revision
-                history = _history(key, found)
+                base = deleted if existing is None else existing.revision
+                history = _history_headers(key, existing)
                 # If the bucket is unchanged since our check, no other writer has claimed the names.
                 headers = (
-                    jetstream.put_headers(history, of_bucket=self._follower.seen)
-                    if alone
-                    else jetstream.put_headers(history, of_key=base)
+                    jetstream.put_headers(history, bucket_revision=self._follower.seen)
+                    if exclusive
+                    else jetstream.put_headers(history, key_revision=base)
                 )
                 try:
-                    revision = await self._send(key, value, headers, {key: record}, way)
-                except JetStreamError as refused:
+                    revision = await self._send(key, value, headers, {key: record}, progress)
+                except JetStreamError as rejection:
                     # If the key does not exist, its last write was a deletion.
-                    deleted = await self._catch_up(refused) or deleted
+                    deleted = await self._catch_up(rejection) or deleted
                 else:
-                    self._credit(key, revision)
-                    found = self._view.at(key)
-                    if isinstance(found, Stored) and found.revision == revision:
-                        return found
+                    self._record_generation(key, revision)
+                    existing = self._view.entry_at(key)
+                    if isinstance(existing, Stored) and existing.revision == revision:
+                        return existing
                     # The record has already been overwritten, or has not been received yet.
-                    mark = mark_of(key, revision, value)
-                    return Stored(record, revision, time.time(), mark)
+                    digest_part = digest_part_of(key, revision, value)
+                    return Stored(record, revision, time.time(), digest_part)
         finally:
-            if claiming:
-                self._claiming.release()
+            if holds_claim_lock:
+                self._claim_lock.release()
 
-    async def _delete(self, key: str, expect: int | None, way: _Way) -> Stored | None:
-        await self._look()
+    async def _delete(self, key: str, expect: int | None, progress: _WriteProgress) -> Stored | None:
+        await self._sync()
         while True:
-            found = self._found(key, expect)
+            existing = self._existing_entry(key, expect)
             bucket = self._follower.bucket
-            if found is None or bucket is None:
+            if existing is None or bucket is None:
                 return None
-            self._check(self._view.current() or self.desired, {key: None})
+            self._check(self._view.current() or self.state, {key: None})
             if await self._write_implied({key: None}):
                 continue
-            history = _history(key, found)
-            if _by_tenant(key, None):
+            history = _history_headers(key, existing)
+            if _is_guarded_tenant_write(key, None):
                 seen = self._follower.seen
-                headers = jetstream.put_headers(jetstream.DELETION, history, of_bucket=seen)
+                headers = jetstream.put_headers(jetstream.DELETION, history, bucket_revision=seen)
             elif kind_at(key).history == "kept":
-                headers = jetstream.put_headers(jetstream.DELETION, history, of_key=found.revision)
+                headers = jetstream.put_headers(jetstream.DELETION, history, key_revision=existing.revision)
             else:
-                headers = jetstream.delete_headers(bucket, history, of_key=found.revision)
+                headers = jetstream.delete_headers(bucket, history, key_revision=existing.revision)
             try:
-                self._credit(
+                self._record_generation(
                     key,
-                    await self._send(key, value=b"", headers=headers, change={key: None}, way=way),
+                    await self._send(key, value=b"", headers=headers, change={key: None}, progress=progress),
                 )
-            except JetStreamError as refused:
-                await self._catch_up(refused)
+            except JetStreamError as rejection:
+                await self._catch_up(rejection)
             else:
-                return found if isinstance(found, Stored) else None
+                return existing if isinstance(existing, Stored) else None
 
-    async def _commit(self, plan: ChangePlan, way: _Way, dry_run: bool) -> Committed:
-        lost = mine = 0
+    async def _commit(self, plan: ChangePlan, progress: _WriteProgress, dry_run: bool) -> Committed:
+        conflicts = own_pause = 0
         while True:
-            await self._look()
-            self._followed()
-            desired, seen = self._view.current(), self._follower.seen
-            if desired is None:
-                await asyncio.sleep(UNDER_WAY)
+            await self._sync()
+            self._require_synced()
+            state, seen = self._view.current(), self._follower.seen
+            if state is None:
+                await asyncio.sleep(CONFLICT_RETRY_DELAY)
                 continue
-            change = desired.differing(plan(desired))
-            change = {**self._prerequisites(desired, change), **change}
-            alone = self._check_whole(desired, change)
+            change = state.effective_change(plan(state))
+            change = {**self._prerequisites(state, change), **change}
+            exclusive = self._check_batch(state, change)
             # Added after the checks, because the author need not have the right to write these.
-            if implied := _implied(desired, change):
+            if implied := _implied(state, change):
                 change = {**change, **implied}
-                alone = True
+                exclusive = True
             if dry_run or not change:
-                return Committed(desired.generation, desired, change)
+                return Committed(state.generation, state, change)
             if len(change) > 1:
                 await self._allow_batches()
             try:
-                revision = await self._send_batch(desired, change, seen if alone else None, way)
-            except JetStreamError as refused:
-                await self._catch_up(refused)
-                lost += 1
-                if lost % _LOST_BEFORE_TURN == 0 and len(change) > 1:
-                    mine = await self._ask_for_turn()
-                await self._give_way(mine)
+                revision = await self._send_batch(state, change, seen if exclusive else None, progress)
+            except JetStreamError as rejection:
+                await self._catch_up(rejection)
+                conflicts += 1
+                if conflicts % _CONFLICTS_BEFORE_PAUSE == 0 and len(change) > 1:
+                    own_pause = await self._request_pause()
+                await self._wait_for_pause(own_pause)
             else:
-                self._credit("", revision)
-                return Committed(revision + desired.lift, desired, change)
+                self._record_generation("", revision)
+                return Committed(revision + state.generation_offset, state, change)
 
     async def _write_implied(self, change: StateChange) -> bool:
         """Write one of the records that a change implies. Return False if there are none."""
 
-        def plan(desired: Desired) -> StateChange:
-            return dict(islice(_implied(desired, change).items(), 1))
+        def plan(state: ConfigState) -> StateChange:
+            return dict(islice(_implied(state, change).items(), 1))
 
-        if not plan(self._view.current() or self.desired):
+        if not plan(self._view.current() or self.state):
             return False
         with without_authorship():
-            await self._commit(plan, _Way(), dry_run=False)
+            await self._commit(plan, _WriteProgress(), dry_run=False)
         return True
 
-    def _prerequisites(self, desired: Desired, change: StateChange) -> StateChange:
+    def _prerequisites(self, state: ConfigState, change: StateChange) -> StateChange:
         return dict(
-            chain.from_iterable(plan(desired, change).items() for plan in self.prerequisites)
+            chain.from_iterable(plan(state, change).items() for plan in self.prerequisites)
         )
 
-    async def _ask_for_turn(self) -> int:
+    async def _request_pause(self) -> int:
         """Ask all other writers to pause, and return the revision of that request."""
         headers = jetstream.put_headers(jetstream.DELETION)
         return await self._send(
-            key=TURN, value=b"", headers=headers, change={TURN: None}, way=_Way()
+            key=PAUSE_KEY, value=b"", headers=headers, change={PAUSE_KEY: None}, progress=_WriteProgress()
         )
 
-    async def _give_way(self, mine: int = 0) -> None:
+    async def _wait_for_pause(self, own_pause: int = 0) -> None:
         """Wait for another writer's current pause request to end, but not for any later request."""
-        turn = self._view.turn
-        while turn not in (0, mine) and self._view.turn == turn:  # noqa: ASYNC110
-            await asyncio.sleep(UNDER_WAY)
+        pause = self._view.pause_revision
+        while pause not in (0, own_pause) and self._view.pause_revision == pause:  # noqa: ASYNC110
+            await asyncio.sleep(CONFLICT_RETRY_DELAY)
 
-    def _check_whole(self, desired: Desired, change: StateChange) -> bool:
+    def _check_batch(self, state: ConfigState, change: StateChange) -> bool:
         """Validate a change, and return whether it requires the entire bucket to be unchanged.
 
         This is the case if it adds or deletes a record, claims a name, or is made by a tenant.
@@ -454,38 +454,38 @@ class Store:
                 "split it into smaller changes"
             )
             raise ChangeRefused("too_many_records", message)
-        alone = any(_by_tenant(key, record) for key, record in change.items())
+        exclusive = any(_is_guarded_tenant_write(key, record) for key, record in change.items())
         # Parts are replaced only when no record lists them, and they may depend on each other.
-        alone |= any(kind_at(key).is_part for key in change)
+        exclusive |= any(kind_at(key).is_part for key in change)
         claimed: dict[str, str] = {}
         for key, record in change.items():
-            found = self._found(key, None)
-            alone |= record is None or self._claims(record, found, change) or found is None
+            existing = self._existing_entry(key, None)
+            exclusive |= record is None or self._claims_new_names(record, existing, change) or existing is None
             for name in claims_of(record):
                 if claimed.setdefault(name, key) != key:
-                    raise NameTaken.by(name, claimed[name])
-        self._check(desired, change)
-        return alone
+                    raise NameTaken.claimed_by(name, claimed[name])
+        self._check(state, change)
+        return exclusive
 
-    def _check(self, desired: Desired, change: StateChange) -> None:
-        if differing := desired.differing(change):
+    def _check(self, state: ConfigState, change: StateChange) -> None:
+        if differing := state.effective_change(change):
             for check in self.checks:
-                check(desired, differing)
+                check(state, differing)
 
     async def _allow_batches(self) -> None:
         try:
             if await self._follower.allow_batches():
                 return
-            why = "this requires nats-server 2.12 or later"
-        except (BusAway, JetStreamError) as error:
-            why = (
+            reason = "this requires nats-server 2.12 or later"
+        except (NatsUnavailable, JetStreamError) as error:
+            reason = (
                 f"set allow_atomic on the stream KV_{self._name}; the gateway failed to set it "
                 f"({error})"
             )
-        raise StateUnavailable(f"the bucket does not support atomic batches: {why}")
+        raise StateUnavailable(f"the bucket does not support atomic batches: {reason}")
 
     async def _send_batch(
-        self, before: Desired, change: StateChange, seen: int | None, way: _Way
+        self, before: ConfigState, change: StateChange, seen: int | None, progress: _WriteProgress
     ) -> int:
         """Write a batch, and return its last revision once it is applied locally.
 
@@ -494,111 +494,111 @@ class Store:
         """
         bucket, batch, unconfirmed = self._follower.bucket, secrets.token_hex(12), 0
         assert bucket is not None, "the bucket must have been read before a write"
-        for place, (key, record) in enumerate(change.items(), 1):
-            found, last = before.records.get(key), place == len(change)
-            replaces = 0 if found is None else found.revision
+        for position, (key, record) in enumerate(change.items(), 1):
+            existing, last = before.records.get(key), position == len(change)
+            replaces = 0 if existing is None else existing.revision
             value = b"" if record is None else encode(record)
             headers = jetstream.put_headers(
                 jetstream.DELETION if record is None else {},
-                jetstream.history_fields(replaces, authorship() if last else None),
-                jetstream.batch_fields(batch, place, len(change)),
-                of_key=replaces if seen is None else None,
-                of_bucket=seen if place == 1 else None,
+                jetstream.history_headers(replaces, authorship() if last else None),
+                jetstream.batch_headers(batch, position, len(change)),
+                key_revision=replaces if seen is None else None,
+                bucket_revision=seen if position == 1 else None,
             )
             if last:
                 break
-            subject = f"{bucket.writes}{key}"
+            subject = f"{bucket.write_prefix}{key}"
             unconfirmed += len(subject) + len(headers) + len(value)
-            if place == 1 or unconfirmed > _UNCONFIRMED:
+            if position == 1 or unconfirmed > _MAX_UNACKED_BYTES:
                 unconfirmed = 0
-                delivery = await self.requests.ask(subject, value, headers=headers)
+                delivery = await self.requests.request(subject, value, headers=headers)
                 if delivery.payload:  # the payload is empty on success
-                    jetstream.answer(delivery.payload)
+                    jetstream.parse_response(delivery.payload)
                     raise StateUnavailable("batches need nats-server 2.12 or later")
-            elif not self._bus.publish(subject, value, headers=headers):
-                raise BusAway("no connection to NATS")
-        return await self._send(key, value, headers, change, way)
+            elif not self._nats.publish(subject, value, headers=headers):
+                raise NatsUnavailable("no connection to NATS")
+        return await self._send(key, value, headers, change, progress)
 
-    def _credit(self, key: str, revision: int) -> None:
+    def _record_generation(self, key: str, revision: int) -> None:
         """Record the generation that a write produced on the current API call."""
-        if (by := authorship()) is not None and not kind_at(key).is_part:
-            by.generation = revision + self.desired.lift
+        if (call := authorship()) is not None and not kind_at(key).is_part:
+            call.generation = revision + self.state.generation_offset
 
     async def _send(
-        self, key: str, value: bytes, headers: bytes, change: StateChange, way: _Way
+        self, key: str, value: bytes, headers: bytes, change: StateChange, progress: _WriteProgress
     ) -> int:
         """Write a change's last record, and return its revision once it is applied locally."""
-        before, bucket = self._view.at(key), self._follower.bucket
+        before, bucket = self._view.entry_at(key), self._follower.bucket
         assert bucket is not None, "the bucket must have been read before a write"
         try:
-            async with self._sending:
-                way.sent = True
-                revision = await self._kv.put(key, value, headers, prefix=bucket.writes)
-        except AnswerLost as lost:
+            async with self._send_slots:
+                progress.sent = True
+                revision = await self._kv.put(key, value, headers, prefix=bucket.write_prefix)
+        except ResponseLost as error:
             # The write may have been stored, in which case the watcher will receive it.
-            shown = await self._shown(key, change, 0 if before is None else before.revision)
-            if shown is None:
-                raise StateUnavailable(str(lost), sent=True) from None
-            return shown
-        except BusAway:
-            way.sent = False
+            confirmed = await self._wait_for_write(key, change, 0 if before is None else before.revision)
+            if confirmed is None:
+                raise StateUnavailable(str(error), sent=True) from None
+            return confirmed
+        except NatsUnavailable:
+            progress.sent = False
             raise
-        except JetStreamError as refused:
+        except JetStreamError as rejection:
             # A malformed response does not show whether the write was stored.
-            way.sent = not refused.code
+            progress.sent = not rejection.code
             raise
         self._counters["writes"] += 1
-        await self._view.in_force(revision, ANSWER_TIMEOUT)
+        await self._view.wait_until_applied(revision, RESPONSE_TIMEOUT)
         return revision
 
-    async def _shown(self, key: str, change: StateChange, base: int) -> int | None:
-        for _ in range(SHOWN):
-            await asyncio.sleep(ANSWER_TIMEOUT / SHOWN)
-            if self.desired.differing(change):
+    async def _wait_for_write(self, key: str, change: StateChange, base: int) -> int | None:
+        for _ in range(CONFIRMATION_POLLS):
+            await asyncio.sleep(RESPONSE_TIMEOUT / CONFIRMATION_POLLS)
+            if self.state.effective_change(change):
                 continue
-            found = self.desired.records.get(key)
-            if found is None and self.live:
-                return self.desired.revision
-            if isinstance(found, Stored) and found.revision > base:
-                return found.revision
+            existing = self.state.records.get(key)
+            if existing is None and self.live:
+                return self.state.revision
+            if isinstance(existing, Stored) and existing.revision > base:
+                return existing.revision
         return None
 
-    async def _look(self) -> bool:
+    async def _sync(self) -> bool:
         """Wait until all earlier writes have been received. Always returns True."""
         if not self.fault:
-            await self._follower.reach((await self._follower.kv.info()).revision)
+            await self._follower.wait_for_revision((await self._follower.kv.info()).revision)
         return True
 
-    async def _catch_up(self, refused: JetStreamError) -> int:
+    async def _catch_up(self, rejection: JetStreamError) -> int:
         """Wait for the write that caused a conflict. Return its revision, or 0 if it is unknown."""
-        if refused.last is not None:
-            await self._follower.reach(refused.last)
-            return refused.last
-        if refused.code not in jetstream.WRONG_SEQUENCE:
-            raise refused
+        if rejection.last_revision is not None:
+            await self._follower.wait_for_revision(rejection.last_revision)
+            return rejection.last_revision
+        if rejection.code not in jetstream.WRONG_SEQUENCE:
+            raise rejection
         # A NATS cluster reports no revision while the other write is still replicating.
-        await asyncio.sleep(UNDER_WAY * random.uniform(0.5, 1.5))
-        await self._look()
+        await asyncio.sleep(CONFLICT_RETRY_DELAY * random.uniform(0.5, 1.5))
+        await self._sync()
         return 0
 
-    def _followed(self) -> None:
+    def _require_synced(self) -> None:
         """Raise StateUnavailable unless the local records are up to date."""
         if self.fault:
             raise StateUnavailable(self.fault)
         if self._view.replaced:
             raise StateUnavailable("the bucket is being reloaded")
 
-    def _found(self, key: str, expect: int | None) -> Stored | Skipped | None:
+    def _existing_entry(self, key: str, expect: int | None) -> Stored | Skipped | None:
         """Return the entry that a write would replace. Raises Conflict or StateUnavailable."""
-        self._followed()
-        found = self._view.at(key)
-        revision = 0 if found is None else found.revision
-        if is_newer(found) or (expect is not None and expect != revision):
+        self._require_synced()
+        existing = self._view.entry_at(key)
+        revision = 0 if existing is None else existing.revision
+        if is_newer(existing) or (expect is not None and expect != revision):
             raise Conflict(revision)
-        return found
+        return existing
 
-    def _claims(
-        self, record: Record, found: Stored | Skipped | None, replaced: Container[str] = ()
+    def _claims_new_names(
+        self, record: Record, existing: Stored | Skipped | None, replaced: Container[str] = ()
     ) -> bool:
         """Return whether a record claims new names. Raises NameTaken or StateUnavailable.
 
@@ -607,15 +607,15 @@ class Store:
         claims = claims_of(record)
         if not claims:
             return False
-        had = claims_of(record_of(found))
+        old_claims = claims_of(record_of(existing))
         key = key_of(record)
         kind_at(key).check_names(record, self.reserved)
         for name in claims:
             for holder in self._view.claimants(name):
                 if holder != key and holder not in replaced:
-                    raise NameTaken.by(name, holder)
-        new = any(name not in had for name in claims)
-        if new and (newer := self.desired.newer):
+                    raise NameTaken.claimed_by(name, holder)
+        new = any(name not in old_claims for name in claims)
+        if new and (newer := self.state.newer):
             raise StateUnavailable(
                 f"a newer gateway version has written app records ({newer}) whose names this "
                 "version cannot check: upgrade this gateway"
@@ -623,24 +623,24 @@ class Store:
         return new
 
 
-def _implied(desired: Desired, change: StateChange) -> StateChange:
+def _implied(state: ConfigState, change: StateChange) -> StateChange:
     hooks = filter(None, (kind.implied for kind in all_kinds()))
-    return dict(chain.from_iterable(hook(desired, change).items() for hook in hooks))
+    return dict(chain.from_iterable(hook(state, change).items() for hook in hooks))
 
 
-def _by_tenant(key: str, record: Record | None) -> bool:
+def _is_guarded_tenant_write(key: str, record: Record | None) -> bool:
     """Return whether this is a tenant's write that requires the bucket to be unchanged.
 
     Without that condition, two concurrent writes could together exceed a quota, or leave rules
     behind for the next app with the same ID.
     """
-    by = authorship()
-    if by is None or by.rights.sees(None) or kind_at(key).is_part:
+    call = authorship()
+    if call is None or call.rights.can_access(None) or kind_at(key).is_part:
         return False
     return not kind_at(key).frees_quota(record)
 
 
-def _history(key: str, found: Stored | Skipped | None) -> dict[str, str]:
-    by = None if kind_at(key).is_part else authorship()
-    fields = jetstream.history_fields(0 if found is None else found.revision, by)
-    return fields | jetstream.ROLLUP if kind_at(key).history == "none" else fields
+def _history_headers(key: str, existing: Stored | Skipped | None) -> dict[str, str]:
+    call = None if kind_at(key).is_part else authorship()
+    headers = jetstream.history_headers(0 if existing is None else existing.revision, call)
+    return headers | jetstream.ROLLUP if kind_at(key).history == "none" else headers

@@ -21,17 +21,17 @@ class TenantQueue:
 
     def __init__(self) -> None:
         self._shared = asyncio.Lock()
-        self._own: WeakValueDictionary[frozenset[str], asyncio.Lock] = WeakValueDictionary()
+        self._per_tenant: WeakValueDictionary[frozenset[str], asyncio.Lock] = WeakValueDictionary()
 
     @asynccontextmanager
-    async def turn(self, tenants: frozenset[str] | None) -> AsyncIterator[None]:
+    async def admit(self, tenants: frozenset[str] | None) -> AsyncIterator[None]:
         """Wait until these tenants are admitted. None stands for the platform, which
         never waits.
         """
         if tenants is None:
             yield
             return
-        async with self._own.setdefault(tenants, asyncio.Lock()), self._shared:
+        async with self._per_tenant.setdefault(tenants, asyncio.Lock()), self._shared:
             yield
 
 
@@ -52,5 +52,5 @@ class TenantExecutor:
     ) -> T:
         """Run `work` on the tenants' thread, or on the platform's thread if `tenants` is None."""
         executor = self._platform if tenants is None else self._tenants
-        async with self._queue.turn(tenants):
+        async with self._queue.admit(tenants):
             return await executor.run(work, *args, **kwargs)

@@ -14,32 +14,32 @@ from typing import Final
 
 from smartgw.base.os import memory
 from smartgw.state.desired import (
-    Desired,
+    ConfigState,
     Draft,
     FullSync,
     KeyValueEntry,
     Skipped,
-    StateDifference,
+    StateDiff,
     Stored,
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
-GATHER: Final = 0.02
+BATCH_DELAY: Final = 0.02
 """Seconds to collect changes, so that a burst produces a single new state."""
-MOST: Final = 0.5
+MAX_BATCH_DELAY: Final = 0.5
 """Seconds after which collected changes are applied even if more are still arriving."""
-LIFT: Final = 1_000_000
+GENERATION_STEP: Final = 1_000_000
 """After a restore, generations resume at a multiple of this, so that all gateways agree."""
-TURN: Final = "turn"
+PAUSE_KEY: Final = "turn"
 """A writer deletes this key to make other writers pause for up to `PAUSE_TIMEOUT` seconds.
 Otherwise, faster writes could starve a batch that requires the bucket to be unchanged.
 """
-TURN_SECONDS: Final = 2.0
+PAUSE_TIMEOUT: Final = 2.0
 
-SLICE, PAUSE = 256, 0.001
+SCAN_BATCH_SIZE, SCAN_PAUSE_SECONDS = 256, 0.001
 """The number of records to scan in one step, and the seconds to yield between steps."""
 
-OnChange = Callable[[Desired, StateDifference], None]
+OnChange = Callable[[ConfigState, StateDiff], None]
 _log = logging.getLogger(__name__)
 
 
@@ -58,217 +58,217 @@ class StateCache:
     def __init__(
         self, on_change: OnChange, on_loaded: Callable[[], None], behind: Callable[[], bool]
     ) -> None:
-        self.desired = Desired()
+        self.state = ConfigState()
         self.loaded = False
-        self.news = asyncio.Event()
+        self.updated = asyncio.Event()
         self.counters: dict[str, int] = dict.fromkeys(("changes", "missed_changes"), 0)
         self._on_change = on_change
         self._on_loaded = on_loaded
         self._behind = behind
         self._log = RateLimitedLogger(30.0, _log)
         self._draft: Draft | None = None
-        self._sweep: FullSync | None = None
+        self._full_sync: FullSync | None = None
         self._bucket = ""
         self._revision = 0
-        self._told = 0
+        self._streamed_revision = 0
         self._partial = False
-        self._turn = 0
-        self._turn_ends = 0.0
-        self._since = 0.0
-        self._settling = memory.Settling()
-        self._flushing: asyncio.TimerHandle | None = None
-        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._pause_revision = 0
+        self._pause_deadline = 0.0
+        self._batch_started = 0.0
+        self._settling = memory.BulkChangeFreezer()
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         self._order = 0
 
-    def restore(self, desired: Desired) -> None:
+    def restore(self, state: ConfigState) -> None:
         """Apply a state loaded from disk."""
-        self.desired = desired
-        self._bucket = desired.bucket
-        self._revision = desired.revision
-        self._told = desired.revision
+        self.state = state
+        self._bucket = state.bucket
+        self._revision = state.revision
+        self._streamed_revision = state.revision
 
-    def lift(self, lift: int) -> None:
+    def offset(self, offset: int) -> None:
         """Adopt the generation offset of another gateway that has observed a restore."""
-        if lift > self.desired.lift and self.loaded:
-            self._draft = self._draft or Draft(self.desired)
-            self._draft.lift = lift
+        if offset > self.state.generation_offset and self.loaded:
+            self._draft = self._draft or Draft(self.state)
+            self._draft.generation_offset = offset
             self._flush()
 
-    def current(self) -> Desired | None:
+    def current(self) -> ConfigState | None:
         """Apply all received writes and return the state, or None if more must arrive first."""
         self._flush()
-        return self.desired if self._draft is None else None
+        return self.state if self._draft is None else None
 
     def stop(self) -> None:
         """Stop applying changes."""
-        if self._flushing is not None:
-            self._flushing.cancel()
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
 
     # ---- the latest received data, including unapplied changes ----
 
     @property
     def replaced(self) -> bool:
         """Whether a replacement bucket is being read, which makes the state unreliable."""
-        return self._sweep is not None and self._sweep.replace
+        return self._full_sync is not None and self._full_sync.replace
 
     @property
-    def turn(self) -> int:
+    def pause_revision(self) -> int:
         """The revision of the active pause request, or 0 if there is none."""
-        return self._turn if time.monotonic() < self._turn_ends else 0
+        return self._pause_revision if time.monotonic() < self._pause_deadline else 0
 
-    def at(self, key: str) -> Stored | Skipped | None:
+    def entry_at(self, key: str) -> Stored | Skipped | None:
         """Return the latest entry for a key, or None."""
-        return (self.desired.records.get if self._draft is None else self._draft.stored)(key)
+        return (self.state.records.get if self._draft is None else self._draft.stored)(key)
 
     def claimants(self, name: str) -> tuple[str, ...]:
         """Return the keys of the records that claim a name, starting with the holder."""
-        return (self.desired if self._draft is None else self._draft).claimants(name)
+        return (self.state if self._draft is None else self._draft).claimants(name)
 
-    async def in_force(self, revision: int, timeout: float) -> None:
+    async def wait_until_applied(self, revision: int, timeout: float) -> None:
         """Wait up to `timeout` seconds until the write at `revision` is applied locally."""
-        if self.desired.revision >= revision:
+        if self.state.revision >= revision:
             return
-        waiting = asyncio.get_running_loop().create_future()
+        waiter = asyncio.get_running_loop().create_future()
         self._order += 1
-        heapq.heappush(self._waiting, (revision, self._order, waiting))
-        if self._awaited:
+        heapq.heappush(self._waiters, (revision, self._order, waiter))
+        if self._has_ready_waiter:
             self._flush_in(0)
-        await asyncio.wait((waiting,), timeout=timeout)
+        await asyncio.wait((waiter,), timeout=timeout)
 
     # ---- the `BucketSink` interface ----
 
     @property
-    def known(self) -> tuple[str, int]:
+    def position(self) -> tuple[str, int]:
         """The identity of the bucket, and the last processed revision."""
-        return self._bucket, self._told
+        return self._bucket, self._streamed_revision
 
     @property
-    def holds(self) -> int:
+    def record_count(self) -> int:
         """The number of records in the active state."""
-        return len(self.desired.records)
+        return len(self.state.records)
 
-    def begin(self, sweep: FullSync) -> None:
+    def begin_sync(self, full_sync: FullSync) -> None:
         self._flush()
-        self._sweep = sweep
-        if sweep.replace:
-            self._draft = Draft(self.desired)
+        self._full_sync = full_sync
+        if full_sync.replace:
+            self._draft = Draft(self.state)
             self._revision = 0
-            self._told = 0
+            self._streamed_revision = 0
 
-    def take(self, entry: KeyValueEntry, *, swept: bool) -> None:
+    def add_entry(self, entry: KeyValueEntry, *, from_sync: bool) -> None:
         if self._draft is None:
-            self._draft = Draft(self.desired)
+            self._draft = Draft(self.state)
         self._revision = max(self._revision, entry.revision)
-        if not swept:
+        if not from_sync:
             # The bucket dropped a superseded write, so its change is complete only once the later
             # writes arrive.
-            self._partial |= entry.revision > self._told + 1
-            self._told = entry.revision
+            self._partial |= entry.revision > self._streamed_revision + 1
+            self._streamed_revision = entry.revision
             if entry.commit:
-                self._turn = 0
-            elif entry.key == TURN and not self.turn:
-                self._turn = entry.revision
-                self._turn_ends = time.monotonic() + TURN_SECONDS
-        gone = entry.value is None and self._draft.stored(entry.key) is None
-        if not self._draft.take(entry, self._sweep, swept=swept):
+                self._pause_revision = 0
+            elif entry.key == PAUSE_KEY and not self.pause_revision:
+                self._pause_revision = entry.revision
+                self._pause_deadline = time.monotonic() + PAUSE_TIMEOUT
+        already_deleted = entry.value is None and self._draft.stored(entry.key) is None
+        if not self._draft.apply_entry(entry, self._full_sync, from_sync=from_sync):
             return
-        self._settling.note(1)
+        self._settling.record(1)
         if self.replaced:
             return  # applied all at once when the read ends
-        if swept and entry.revision <= self._told and not gone:
+        if from_sync and entry.revision <= self._streamed_revision and not already_deleted:
             self.counters["missed_changes"] += 1
             self._log(logging.WARNING, "healed", "state: a full read found a missed change")
-        if self._flushing is None:
-            self._since = time.monotonic()
-            self._flush_in(0 if self._awaited else GATHER)
-        elif self._awaited:
+        if self._flush_timer is None:
+            self._batch_started = time.monotonic()
+            self._flush_in(0 if self._has_ready_waiter else BATCH_DELAY)
+        elif self._has_ready_waiter:
             self._flush_in(0)
 
-    async def end(self, sweep: FullSync) -> None:
+    async def end_sync(self, full_sync: FullSync) -> None:
         missed = []
-        for number, (key, stored) in enumerate(self.desired.records.items(), 1):
-            if sweep.missed(key, stored):
+        for number, (key, stored) in enumerate(self.state.records.items(), 1):
+            if full_sync.was_deleted(key, stored):
                 missed.append(key)
-            if number % SLICE == 0:
-                await asyncio.sleep(PAUSE)
+            if number % SCAN_BATCH_SIZE == 0:
+                await asyncio.sleep(SCAN_PAUSE_SECONDS)
         if self._draft is None:
-            self._draft = Draft(self.desired)
+            self._draft = Draft(self.state)
         for key in missed:
-            self._draft.forget(key, sweep)
-        if not sweep.replace:
+            self._draft.remove_if_missing(key, full_sync)
+        if not full_sync.replace:
             self.counters["missed_changes"] += len(missed)
-        self._bucket = sweep.bucket
+        self._bucket = full_sync.bucket
         # The last write may be a deletion that has expired.
-        self._told = self._revision = max(self._revision, sweep.floor)
-        self._sweep = None
+        self._streamed_revision = self._revision = max(self._revision, full_sync.floor)
+        self._full_sync = None
         self._flush()
-        memory.let_go(sweep.seen)
+        memory.free_incrementally(full_sync.seen)
 
-    def abandon(self) -> None:
+    def abort_sync(self) -> None:
         if self.replaced:
             self._draft = None
-            self._bucket = self.desired.bucket
-            self._revision = self.desired.revision
-            self._told = self._revision
-        self._sweep = None
+            self._bucket = self.state.bucket
+            self._revision = self.state.revision
+            self._streamed_revision = self._revision
+        self._full_sync = None
 
     def caught_up(self) -> None:
         self._partial = self._partial and self.loaded
         self._flush()
         if not self.loaded:
             self.loaded = True
-            memory.settle()
+            memory.freeze_heap()
             self._on_loaded()
 
     # ---- applying collected changes ----
 
     @property
-    def _awaited(self) -> bool:
-        return bool(self._waiting) and self._waiting[0][0] <= self._revision
+    def _has_ready_waiter(self) -> bool:
+        return bool(self._waiters) and self._waiters[0][0] <= self._revision
 
     def _flush_in(self, seconds: float) -> None:
-        if self._flushing is not None:
-            self._flushing.cancel()
-        self._flushing = asyncio.get_running_loop().call_later(seconds, self._due)
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+        self._flush_timer = asyncio.get_running_loop().call_later(seconds, self._on_flush_timer)
 
-    def _due(self) -> None:
-        self._flushing = None
-        late = time.monotonic() > self._since + MOST
-        if self._behind() and not late and not self._awaited:
-            self._flush_in(GATHER)
+    def _on_flush_timer(self) -> None:
+        self._flush_timer = None
+        overdue = time.monotonic() > self._batch_started + MAX_BATCH_DELAY
+        if self._behind() and not overdue and not self._has_ready_waiter:
+            self._flush_in(BATCH_DELAY)
         else:
             self._flush()
 
     def _flush(self) -> None:
         """Apply the collected entries, unless they are part of an incomplete read."""
-        if self._flushing is not None:
-            self._flushing.cancel()
-            self._flushing = None
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
         if self._draft is None or self.replaced:
             return
         # A full read can be ahead of the stream of writes, and may contain a partial batch.
-        if (self._partial or self._told < self._revision) and self._behind():
-            self._flush_in(GATHER)
+        if (self._partial or self._streamed_revision < self._revision) and self._behind():
+            self._flush_in(BATCH_DELAY)
             return
         draft = self._draft
         self._draft = None
         self._partial = False
-        memory.let_go(draft.replaced)
-        before = self.desired
-        self.desired, difference = draft.done(self._revision, self._bucket)
+        memory.free_incrementally(draft.replaced)
+        before = self.state
+        self.state, diff = draft.build(self._revision, self._bucket)
         if self._revision < before.revision:
-            lift = (before.generation // LIFT + 1) * LIFT
-            self.desired = replace(self.desired, lift=max(lift, draft.lift))
-        self.news.set()
-        self.news.clear()
-        self.counters["changes"] += bool(difference)
+            offset = (before.generation // GENERATION_STEP + 1) * GENERATION_STEP
+            self.state = replace(self.state, generation_offset=max(offset, draft.generation_offset))
+        self.updated.set()
+        self.updated.clear()
+        self.counters["changes"] += bool(diff)
         # Also notify when only the generation changed, because callers may be waiting for it.
-        if difference or self.desired.generation != before.generation:
+        if diff or self.state.generation != before.generation:
             try:
-                self._on_change(self.desired, difference)
+                self._on_change(self.state, diff)
             except Exception as error:
                 self._log(logging.ERROR, "change", "state: failed to apply a change", error=error)
-        while self._awaited:
-            _, _, waiting = heapq.heappop(self._waiting)
-            if not waiting.done():
-                waiting.set_result(None)
+        while self._has_ready_waiter:
+            _, _, waiter = heapq.heappop(self._waiters)
+            if not waiter.done():
+                waiter.set_result(None)

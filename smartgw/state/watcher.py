@@ -13,69 +13,69 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import AnswerLost, BusRequests, KeyValue, Nobody
+from smartgw.state.keyvalue import ResponseLost, NatsRequester, KeyValue, NoResponders
 from smartgw.state.problems import BUCKET_LOST
-from smartgw_hosts.bus.client import Bus, BusAway
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
 from smartgw_hosts.bus.queue import Delivery
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-BEAT: Final = 0.5
+HEARTBEAT_INTERVAL: Final = 0.5
 """The heartbeat interval of an idle consumer, in seconds."""
-SILENT: Final = 2.0
+HEARTBEAT_TIMEOUT: Final = 2.0
 """Seconds of silence after which a consumer is considered dead, as after a server failure."""
 WINDOW: Final = 32
-FIRST_WINDOW: Final = 256
+INITIAL_READ_WINDOW: Final = 256
 """The maximum number of messages in flight, which is small because parsing them blocks requests.
 The larger window is for the first read of a new or restored bucket, during which no change is
 applied.
 """
-BACKLOG: Final = 100
+BACKLOG_THRESHOLD: Final = 100
 """With more pending writes than this, processing is not throttled. Throttling allows under 1,000
 writes per second, which would delay an app suspension for minutes behind a large import.
 """
-GENTLY: Final = 0.004
+BACKGROUND_READ_PAUSE: Final = 0.004
 """The pause in seconds between pulls during a background full read. This limits the read to 4,000
 records per second, which does not affect traffic.
 """
 PULL_SECONDS: Final = 30.0
-ANSWER_TIMEOUT: Final = 2.0
+RESPONSE_TIMEOUT: Final = 2.0
 """The timeout in seconds for bucket and consumer requests. It is short because requests sent during
 a leader election get no response and must be retried.
 """
-RETRY: Final = (0.1, 2.0)
-RESTORED: Final = 2.0
+RETRY_DELAY_RANGE: Final = (0.1, 2.0)
+RESTORE_SETTLE_SECONDS: Final = 2.0
 """Seconds without growth after which a rewound bucket is considered fully restored."""
-TORN: Final = 60.0
+INCOMPLETE_BATCH_TIMEOUT: Final = 60.0
 """Seconds after which the missing end of a batch is assumed to have been purged."""
-SOON: Final = 30.0
+RESYNC_JITTER_SECONDS: Final = 30.0
 """After a NATS outage, each gateway does a full read at a random time within this many seconds."""
-_RESTORE: Final = "restore it with `smartgw restore`"
+_RESTORE_HINT: Final = "restore it with `smartgw restore`"
 
 _log = logging.getLogger(__name__)
 
 
-class Lost(Exception):
+class WatchInterrupted(Exception):
     """The consumer must be restarted, for the reason given in the message."""
 
 
-class Gap(Lost):
+class MessageGap(WatchInterrupted):
     """A message from the consumer was lost."""
 
 
-class BucketLost(Lost):
+class BucketLost(WatchInterrupted):
     """The bucket has lost its data, and an operator must restore it."""
 
 
-def bucket_lost(bucket: str, why: str, effect: str) -> PartFault:
+def bucket_lost(bucket: str, reason: str, effect: str) -> Finding:
     """Return the finding for a bucket that must be restored."""
     subject = Subject(SubjectKind.NATS, bucket)
-    return PartFault(BUCKET_LOST, {"why": why, "effect": effect}, subject)
+    return Finding(BUCKET_LOST, {"why": reason, "effect": effect}, subject)
 
 
 class BucketConsumer:
@@ -89,81 +89,81 @@ class BucketConsumer:
         pending: The number of messages that have not been delivered yet.
     """
 
-    def __init__(self, bus: Bus, bucket: str, name: str, inbox: str, seen: int) -> None:
+    def __init__(self, nats: NatsClient, bucket: str, name: str, inbox: str, seen: int) -> None:
         self.name = name
         self.window = WINDOW
         self.pause = 0.0
         self.seen = seen
         self.count = self.pending = 0
         self.held: list[KeyValueEntry] = []
-        self.moved = asyncio.Event()
-        self.heard_at = time.monotonic()
-        self._bus = bus
+        self.progressed = asyncio.Event()
+        self.last_message_at = time.monotonic()
+        self._nats = nats
         self._bucket = bucket
         self._inbox = inbox
-        self._asked = 0
+        self._requested = 0
 
     def pull(self) -> None:
         """Request more messages if at least half of the window is free."""
-        if self._asked > self.window // 2:
+        if self._requested > self.window // 2:
             return
-        more = self.window - self._asked
-        subject, question = jetstream.pull(
-            self._bucket, self.name, count=more, expires=PULL_SECONDS, beat=BEAT
+        batch_size = self.window - self._requested
+        subject, request = jetstream.pull(
+            self._bucket, self.name, count=batch_size, expires=PULL_SECONDS, heartbeat=HEARTBEAT_INTERVAL
         )
-        if self._bus.publish(subject, question, reply=f"{self._inbox}.{self.name}"):
-            self._asked += more
+        if self._nats.publish(subject, request, reply=f"{self._inbox}.{self.name}"):
+            self._requested += batch_size
 
-    def told(self, headers: bytes) -> None:
+    def handle_status(self, headers: bytes) -> None:
         """Handle a status message. Raises WatchInterrupted if the consumer has failed."""
-        self.heard_at = time.monotonic()
+        self.last_message_at = time.monotonic()
         code, text = jetstream.status(headers) or (0, "")
-        if code == jetstream.ALIVE:
-            if (last := jetstream.number(jetstream.LAST_COUNT, headers)) > self.count:
-                raise Gap(f"{last - self.count} messages did not arrive")
+        if code == jetstream.STATUS_HEARTBEAT:
+            if (last := jetstream.header_number(jetstream.LAST_CONSUMER_SEQUENCE, headers)) > self.count:
+                raise MessageGap(f"{last - self.count} messages did not arrive")
             self.pending = 0
-        elif code == jetstream.PULL_ENDED:
-            self._asked -= jetstream.number(jetstream.LEFT, headers)
+        elif code == jetstream.STATUS_PULL_EXPIRED:
+            self._requested -= jetstream.header_number(jetstream.PENDING_MESSAGES, headers)
             self.pull()
         else:
-            raise Lost(f"the consumer ended ({code} {text})")
+            raise WatchInterrupted(f"the consumer ended ({code} {text})")
 
-    def arrived(self, where: jetstream.DeliveryMetadata) -> None:
+    def count_delivery(self, metadata: jetstream.DeliveryMetadata) -> None:
         """Count a delivered message. Raises MessageGap if an earlier message is missing."""
-        self.heard_at = time.monotonic()
-        if where.count != self.count + 1:
-            raise Gap(f"{where.count - self.count - 1} messages did not arrive")
-        self.count = where.count
-        self.pending = where.pending
-        self._asked -= 1
+        self.last_message_at = time.monotonic()
+        if metadata.count != self.count + 1:
+            raise MessageGap(f"{metadata.count - self.count - 1} messages did not arrive")
+        self.count = metadata.count
+        self.pending = metadata.pending
+        self._requested -= 1
         if not self.pause:
             self.pull()
-        elif self._asked == self.window // 2:
+        elif self._requested == self.window // 2:
             asyncio.get_running_loop().call_later(self.pause, self.pull)
 
-    def passed(self, revision: int) -> None:
+    def advance_to(self, revision: int) -> None:
         """Record that all writes up to this revision have been processed."""
         self.seen = max(self.seen, revision)
-        self.moved.set()
+        self.progressed.set()
 
 
 class BucketSink(Protocol):
     """Receives a bucket's entries. All methods are called on the event loop."""
 
     @property
-    def known(self) -> tuple[str, int]:
+    def position(self) -> tuple[str, int]:
         """The identity of the bucket, and the last processed revision."""
         ...
 
     @property
-    def holds(self) -> int:
+    def record_count(self) -> int:
         """The number of records that the sink holds."""
         ...
 
-    def begin(self, sweep: FullSync) -> None: ...
-    def take(self, entry: KeyValueEntry, *, swept: bool) -> None: ...
-    async def end(self, sweep: FullSync) -> None: ...
-    def abandon(self) -> None: ...
+    def begin_sync(self, full_sync: FullSync) -> None: ...
+    def add_entry(self, entry: KeyValueEntry, *, from_sync: bool) -> None: ...
+    async def end_sync(self, full_sync: FullSync) -> None: ...
+    def abort_sync(self) -> None: ...
     def caught_up(self) -> None: ...
 
 
@@ -182,12 +182,12 @@ class BucketFollower:
 
     def __init__(
         self,
-        bus: Bus,
-        requests: BusRequests,
+        nats: NatsClient,
+        requests: NatsRequester,
         inbox: str,
         bucket: str,
         replicas: int,
-        taker: BucketSink,
+        sink: BucketSink,
         *,
         reconcile: float,
         kind: BucketKind = BucketKind.STATE,
@@ -199,24 +199,24 @@ class BucketFollower:
         self._raw = raw
         self._saw_restore = False
         self.needs_restore = False
-        self._bus = bus
-        self.kv = KeyValue(requests, bucket, kind, timeout=ANSWER_TIMEOUT)
-        self._taker = taker
+        self._nats = nats
+        self.kv = KeyValue(requests, bucket, kind, timeout=RESPONSE_TIMEOUT)
+        self._sink = sink
         self._name = bucket
         self._replicas = replicas
         self._reconcile = reconcile
         self._inbox = f"{inbox}.{secrets.token_hex(8)}"
         self._tail: BucketConsumer | None = None
-        self._sweep: BucketConsumer | None = None
-        self._lost: asyncio.Future[None] | None = None
-        self._first = False
+        self._sync_consumer: BucketConsumer | None = None
+        self._interrupted: asyncio.Future[None] | None = None
+        self._initial_read = False
         self._task: asyncio.Task[None] | None = None
         self._log = RateLimitedLogger(30.0, _log)
         self.fault = "the bucket has not been read yet"
         self.lost_at: float | None = None
         self.bucket: Bucket | None = None
         self.counters: dict[str, int] = dict.fromkeys(("sessions", "resyncs", "watch_gaps"), 0)
-        bus.follow(f"{self._inbox}.*", self._delivered, 2 * FIRST_WINDOW)
+        nats.subscribe_raw(f"{self._inbox}.*", self._on_message, 2 * INITIAL_READ_WINDOW)
 
     @property
     def seen(self) -> int:
@@ -234,19 +234,19 @@ class BucketFollower:
 
     async def stop(self) -> None:
         """Stop watching the bucket."""
-        await end(self._task)
+        await cancel_and_wait(self._task)
 
     def disconnected(self) -> None:
         """Restart after a lost connection, because messages may be missing."""
-        self.lose(Lost("no connection to NATS"))
+        self.interrupt(WatchInterrupted("no connection to NATS"))
 
-    def lose(self, error: Exception) -> None:
+    def interrupt(self, error: Exception) -> None:
         """Abort the current session with this error, so that a new session starts."""
-        if self._lost is not None and not self._lost.done():
-            self._lost.set_exception(error)
-            self._lost.exception()  # mark it as retrieved in case the session ends first
+        if self._interrupted is not None and not self._interrupted.done():
+            self._interrupted.set_exception(error)
+            self._interrupted.exception()  # mark it as retrieved in case the session ends first
 
-    async def reach(self, revision: int) -> None:
+    async def wait_for_revision(self, revision: int) -> None:
         """Wait until all writes up to this revision have been processed.
 
         This can wait forever, so callers must use a timeout. It fails if the watch is interrupted
@@ -255,8 +255,8 @@ class BucketFollower:
         while self.seen < revision:
             tail = self._tail
             if tail is None:
-                raise Lost(self.fault or "the bucket is not being watched")
-            await self._further(tail, revision)
+                raise WatchInterrupted(self.fault or "the bucket is not being watched")
+            await self._wait_for_progress(tail, revision)
 
     async def allow_batches(self) -> bool:
         """Enable atomic batches on the bucket if needed, and return whether they are enabled.
@@ -264,9 +264,9 @@ class BucketFollower:
         NATS and JetStream errors propagate to the caller.
         """
         if self.bucket is not None and not self.bucket.atomic:
-            description = await self.kv.call(jetstream.bucket_question(self._name))
+            description = await self.kv.call(jetstream.bucket_info_subject(self._name))
             atomic = (
-                jetstream.bucket_of(description).atomic
+                jetstream.parse_bucket_info(description).atomic
                 or (await self.kv.update(description, allow_atomic=True)).atomic
             )
             self.bucket = replace(self.bucket, atomic=atomic)
@@ -275,65 +275,65 @@ class BucketFollower:
     # ---- watch sessions ----
 
     async def _run(self) -> None:
-        first, longest = RETRY
-        delay = first
+        min_delay, max_delay = RETRY_DELAY_RANGE
+        delay = min_delay
         while True:
-            began = time.monotonic()
+            started = time.monotonic()
             try:
-                await self._bus.wait_connected()
+                await self._nats.wait_connected()
                 await self._session()
-            except (Lost, BusAway, JetStreamError) as error:
-                self._ended(error)
+            except (WatchInterrupted, NatsUnavailable, JetStreamError) as error:
+                self._on_session_error(error)
             except Exception as error:  # a bug must not stop state updates for good
-                self._ended(Lost("internal error"))
+                self._on_session_error(WatchInterrupted("internal error"))
                 self._log(logging.ERROR, "internal", "state: unexpected error", error=error)
-            delay = first if time.monotonic() - began > longest else min(longest, 2 * delay)
+            delay = min_delay if time.monotonic() - started > max_delay else min(max_delay, 2 * delay)
             await asyncio.sleep(delay * (0.5 + random.random() / 2))
 
     async def _session(self) -> None:
-        self._lost = asyncio.get_running_loop().create_future()
+        self._interrupted = asyncio.get_running_loop().create_future()
         try:
             self.bucket = bucket = await self._find()
-            identity, revision = self._taker.known
+            identity, revision = self._sink.position
             resume = identity == bucket.identity and revision <= bucket.revision
             # Apply a restore all at once instead of write by write.
             resume = resume and not self._saw_restore
             if resume:
                 self._tail = await self._open(revision)
-                await self._until(self.reach(bucket.revision))
+                await self._run_while_healthy(self.wait_for_revision(bucket.revision))
             else:
-                await self._until(self._restored(bucket.revision, revision))
+                await self._run_while_healthy(self._wait_for_restore(bucket.revision, revision))
                 # With no records yet, there is no traffic to delay, so read at full speed.
-                self._bus.queue.hurry = self._first = not self._taker.holds
+                self._nats.queue.hurry = self._initial_read = not self._sink.record_count
                 await self._read_all(replace=True)
-            self._bus.queue.hurry = self._first = False
+            self._nats.queue.hurry = self._initial_read = False
             self.counters["sessions"] += 1
             _log.info("state: watching the bucket %s from revision %d", self._name, self.seen)
             self.fault = ""
             self.needs_restore = self._saw_restore = False
-            self._taker.caught_up()
-            due = time.monotonic() + (self._soon() if resume else self._later())
+            self._sink.caught_up()
+            due = time.monotonic() + (self._resync_delay() if resume else self._reconcile_delay())
             while True:
-                await self._until(asyncio.sleep(BEAT))
+                await self._run_while_healthy(asyncio.sleep(HEARTBEAT_INTERVAL))
                 if time.monotonic() >= due:
                     await self._read_all(replace=False)
-                    due = time.monotonic() + self._later()
+                    due = time.monotonic() + self._reconcile_delay()
         finally:
-            self._bus.queue.hurry = self._first = False
-            self._lost.cancel()
+            self._nats.queue.hurry = self._initial_read = False
+            self._interrupted.cancel()
             self._close(self._tail)
             self._tail = None
 
-    async def _restored(self, revision: int, known: int) -> None:
+    async def _wait_for_restore(self, revision: int, known: int) -> None:
         """Wait for a bucket that is far below the `known` revision to stop growing.
 
         NATS exposes a bucket while it is being restored, and reading it then would remove most
         apps.
         """
-        while revision + BACKLOG < known:
-            await asyncio.sleep(RESTORED)
+        while revision + BACKLOG_THRESHOLD < known:
+            await asyncio.sleep(RESTORE_SETTLE_SECONDS)
             before, revision = revision, (await self.kv.info()).revision
-            if revision <= before + BACKLOG:  # this few writes come from other gateways
+            if revision <= before + BACKLOG_THRESHOLD:  # this few writes come from other gateways
                 return
 
     async def _find(self) -> Bucket:
@@ -342,15 +342,15 @@ class BucketFollower:
         """
         bucket = await self.kv.find()
         if bucket is None:
-            if self._taker.holds:
-                raise BucketLost(f"the bucket {self._name} is gone; {_RESTORE}")
+            if self._sink.record_count:
+                raise BucketLost(f"the bucket {self._name} is gone; {_RESTORE_HINT}")
             if bucket := await self.kv.create(self._replicas):
                 _log.info("state: created the bucket %s, replicas: %d", self._name, self._replicas)
             # Another gateway or an operator may have created it first.
             bucket = bucket or await self.kv.info()
-        replaced = bucket.identity != self._taker.known[0]
-        if self._taker.holds and (bucket.revision == 0 or (replaced and await self._is_empty())):
-            raise BucketLost(f"the bucket {self._name} is new and empty; {_RESTORE}")
+        replaced = bucket.identity != self._sink.position[0]
+        if self._sink.record_count and (bucket.revision == 0 or (replaced and await self._is_empty())):
+            raise BucketLost(f"the bucket {self._name} is new and empty; {_RESTORE_HINT}")
         return bucket
 
     async def _is_empty(self) -> bool:
@@ -371,90 +371,90 @@ class BucketFollower:
         """
         bucket = await self.kv.info()
         if self.bucket is None or bucket.identity != self.bucket.identity:
-            raise Lost("the bucket was recreated")
+            raise WatchInterrupted("the bucket was recreated")
         self.bucket = bucket
-        sweep = FullSync(bucket.identity, bucket.revision, replace=replace)
-        self._taker.begin(sweep)
+        full_sync = FullSync(bucket.identity, bucket.revision, replace=replace)
+        self._sink.begin_sync(full_sync)
         try:
-            reader = self._sweep = await self._open(None)
-            reader.pause = 0.0 if replace else GENTLY
-            reader.window = FIRST_WINDOW if replace else WINDOW
-            await self._until(self._drain(reader))
+            reader = self._sync_consumer = await self._open(None)
+            reader.pause = 0.0 if replace else BACKGROUND_READ_PAUSE
+            reader.window = INITIAL_READ_WINDOW if replace else WINDOW
+            await self._run_while_healthy(self._drain(reader))
             reader.pause = 0.0
             reader.window = WINDOW
             reader.pull()
             before = self._tail
             self._tail = reader
-            self._sweep = None
+            self._sync_consumer = None
             self._close(before)
-            await self._taker.end(sweep)
+            await self._sink.end_sync(full_sync)
         except BaseException:
-            self._close(self._sweep)
-            self._sweep = None
-            self._taker.abandon()
+            self._close(self._sync_consumer)
+            self._sync_consumer = None
+            self._sink.abort_sync()
             raise
         self.counters["resyncs"] += 1
-        if sweep.rewound:
+        if full_sync.rewound:
             _log.warning("state: the bucket %s was rolled back to an earlier state", self._name)
             await self._read_all(replace=True)
 
     async def _drain(self, reader: BucketConsumer) -> None:
         """Wait until the consumer has delivered everything that was in the bucket at the start."""
         while reader.pending:
-            await self._further(reader, reader.seen)
+            await self._wait_for_progress(reader, reader.seen)
         # Records overwritten during the read arrive afterward as individual writes.
         revision = (await self.kv.info()).revision
         while reader.seen < max(revision, self.seen):
-            await self._further(reader, max(revision, self.seen))
+            await self._wait_for_progress(reader, max(revision, self.seen))
 
-    async def _further(self, reader: BucketConsumer, revision: int) -> None:
+    async def _wait_for_progress(self, reader: BucketConsumer, revision: int) -> None:
         """Wait until the consumer makes progress, or has nothing left up to this revision."""
-        reader.moved.clear()
+        reader.progressed.clear()
         try:
             async with asyncio.timeout(0.25):
-                await reader.moved.wait()
+                await reader.progressed.wait()
         except TimeoutError:
             # The latest write may have expired or been purged, in which case it never arrives.
-            if await self._exhausted(reader):
-                if reader.held and time.time() - reader.held[-1].time < TORN:
+            if await self._is_exhausted(reader):
+                if reader.held and time.time() - reader.held[-1].time < INCOMPLETE_BATCH_TIMEOUT:
                     return
                 self._release(reader)
                 reader.pending = 0
-                reader.passed(revision)
+                reader.advance_to(revision)
 
-    async def _exhausted(self, reader: BucketConsumer) -> bool:
-        info = await self.kv.call(jetstream.consumer_info(self._name, reader.name))
+    async def _is_exhausted(self, reader: BucketConsumer) -> bool:
+        info = await self.kv.call(jetstream.consumer_info_subject(self._name, reader.name))
         delivered = info.get("delivered")
         count = delivered.get("consumer_seq") if isinstance(delivered, dict) else None
         return info.get("num_pending") == 0 and count == reader.count
 
-    async def _until(self, doing: Coroutine[Any, Any, None]) -> None:
+    async def _run_while_healthy(self, operation: Coroutine[Any, Any, None]) -> None:
         """Run `operation`, raising an error if the watch is interrupted before it finishes."""
-        assert self._lost is not None
-        task = asyncio.create_task(doing)
+        assert self._interrupted is not None
+        task = asyncio.create_task(operation)
         try:
             while not task.done():
-                looked = time.monotonic()
+                checked_at = time.monotonic()
                 await asyncio.wait(
-                    (task, self._lost), timeout=BEAT / 2, return_when=asyncio.FIRST_COMPLETED
+                    (task, self._interrupted), timeout=HEARTBEAT_INTERVAL / 2, return_when=asyncio.FIRST_COMPLETED
                 )
-                if self._lost.done():
-                    self._lost.result()
+                if self._interrupted.done():
+                    self._interrupted.result()
                 now = time.monotonic()
-                if now - looked > BEAT:
+                if now - checked_at > HEARTBEAT_INTERVAL:
                     continue  # the loop was stalled, so heartbeats may be waiting unread
-                for reader in (self._tail, self._sweep):
-                    if reader is not None and now - reader.heard_at > SILENT:
-                        raise Lost("no heartbeat from the JetStream consumer")
+                for reader in (self._tail, self._sync_consumer):
+                    if reader is not None and now - reader.last_message_at > HEARTBEAT_TIMEOUT:
+                        raise WatchInterrupted("no heartbeat from the JetStream consumer")
             task.result()
         finally:
             task.cancel()
 
-    def _ended(self, error: Exception) -> None:
-        absent = isinstance(error, Nobody) or (isinstance(error, JetStreamError) and error.disabled)
+    def _on_session_error(self, error: Exception) -> None:
+        absent = isinstance(error, NoResponders) or (isinstance(error, JetStreamError) and error.disabled)
         if absent:
             fault = "JetStream is not enabled in NATS (nats-server -js)"
-        elif isinstance(error, AnswerLost):
+        elif isinstance(error, ResponseLost):
             fault = (
                 "JetStream is not responding: it has no leader, or this user lacks permission "
                 f"({error})"
@@ -463,7 +463,7 @@ class BucketFollower:
             fault = f"JetStream rejected the request: {error}"
         else:
             fault = str(error)
-        if isinstance(error, Gap):
+        if isinstance(error, MessageGap):
             self.counters["watch_gaps"] += 1
         if not self.fault:
             self.lost_at = time.monotonic()
@@ -481,28 +481,28 @@ class BucketFollower:
         name = f"gw-{secrets.token_hex(8)}"
         start = None if after is None else after + 1
         reader = BucketConsumer(
-            self._bus, bucket=self._name, name=name, inbox=self._inbox, seen=after or 0
+            self._nats, bucket=self._name, name=name, inbox=self._inbox, seen=after or 0
         )
-        created = await self.kv.call(*jetstream.consumer_question(self._name, name, start))
+        created = await self.kv.call(*jetstream.create_consumer_request(self._name, name, start))
         pending = created.get("num_pending")
         reader.pending = pending if type(pending) is int else 0
-        reader.heard_at = time.monotonic()
+        reader.last_message_at = time.monotonic()
         reader.pull()
         return reader
 
     def _close(self, reader: BucketConsumer | None) -> None:
         if reader is not None:
-            self._bus.publish(jetstream.consumer_end(self._name, reader.name), b"")
+            self._nats.publish(jetstream.consumer_delete_subject(self._name, reader.name), b"")
 
-    def _delivered(self, delivery: Delivery) -> None:
+    def _on_message(self, delivery: Delivery) -> None:
         try:
             if delivery.subject.startswith(self._inbox):
                 reader = self._reader(delivery.subject.rpartition(".")[2])
                 if reader is not None:
-                    reader.told(delivery.headers)
+                    reader.handle_status(delivery.headers)
                 return
-            where = jetstream.place(delivery.reply)
-            reader = self._reader(where.consumer)
+            metadata = jetstream.parse_delivery_metadata(delivery.reply)
+            reader = self._reader(metadata.consumer)
             if reader is None:
                 return  # from an abandoned consumer
             entry = jetstream.entry(
@@ -510,7 +510,7 @@ class BucketFollower:
                 name=delivery.subject,
                 payload=delivery.payload,
                 headers=delivery.headers,
-                where=where,
+                metadata=metadata,
             )
             if entry is not None and entry.key == RESTORE_KEY and entry.value and not self._raw:
                 # The message is not counted, so the consumer also rejects all that follow it.
@@ -519,38 +519,38 @@ class BucketFollower:
                     f"the bucket {self._name} is being restored; if `smartgw restore` was "
                     "interrupted, run it again"
                 )
-            reader.arrived(where)
+            reader.count_delivery(metadata)
             if not reader.pause:
-                self._bus.queue.hurry = self._first or reader.pending > BACKLOG
-            place, last = jetstream.batch_place(delivery.headers)
-            if reader.held and reader.held[-1].revision <= where.revision - place:
+                self._nats.queue.hurry = self._initial_read or reader.pending > BACKLOG_THRESHOLD
+            position, last = jetstream.batch_position(delivery.headers)
+            if reader.held and reader.held[-1].revision <= metadata.revision - position:
                 self._release(reader)  # the end of the held batch was overwritten
             if entry is not None:
                 reader.held.append(entry)
             if last:
                 self._release(reader)
-                reader.passed(where.revision)
-        except Lost as error:
-            self.lose(error)
+                reader.advance_to(metadata.revision)
+        except WatchInterrupted as error:
+            self.interrupt(error)
         except Exception as error:
-            self.lose(Lost("internal error"))
+            self.interrupt(WatchInterrupted("internal error"))
             self._log(logging.ERROR, "entry", "state: failed to process a message", error=error)
 
     def _release(self, reader: BucketConsumer) -> None:
         """Deliver the writes of one change to the sink, without yielding to the event loop."""
         held, reader.held = reader.held, []
         for entry in held:
-            marked = entry if entry is held[-1] else replace(entry, commit=held[-1].revision)
-            self._taker.take(marked, swept=reader is self._sweep)
+            tagged = entry if entry is held[-1] else replace(entry, commit=held[-1].revision)
+            self._sink.add_entry(tagged, from_sync=reader is self._sync_consumer)
 
     def _reader(self, name: str) -> BucketConsumer | None:
-        for reader in (self._tail, self._sweep):
+        for reader in (self._tail, self._sync_consumer):
             if reader is not None and reader.name == name:
                 return reader
         return None
 
-    def _soon(self) -> float:
-        return min(SOON, self._reconcile) * random.random()
+    def _resync_delay(self) -> float:
+        return min(RESYNC_JITTER_SECONDS, self._reconcile) * random.random()
 
-    def _later(self) -> float:
+    def _reconcile_delay(self) -> float:
         return self._reconcile * (0.9 + random.random() / 5)

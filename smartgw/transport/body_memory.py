@@ -3,7 +3,7 @@
 from smartgw.base.fair_share import FairShare
 
 
-class BodyRoom:
+class BodyMemory:
     """Accounts for the body bytes that this process buffers, up to `limit`."""
 
     def __init__(self, limit: int) -> None:
@@ -11,17 +11,17 @@ class BodyRoom:
         self._share = FairShare()
 
     @property
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """The number of bytes currently buffered."""
         return self._share.total
 
-    def take(self, client: str, size: int, tenant: str = "") -> bool:
+    def reserve(self, client: str, size: int, tenant: str = "") -> bool:
         """Reserve `size` bytes. Return False if the client or its tenant has used its share."""
         if not self._share.allows(self.limit, tenant, client):
             return False
         self._share.add(tenant, client, size)
         return True
 
-    def give_back(self, client: str, size: int, tenant: str = "") -> None:
+    def release(self, client: str, size: int, tenant: str = "") -> None:
         """Release the bytes reserved for a body, or for part of it."""
         self._share.remove(tenant, client, size)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import Final
 
-from smartgw.base.client_ip import ip_of
+from smartgw.base.client_ip import parse_client_ip
 from smartgw.base.hostname import hostname_of
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.labels import TokenFault
@@ -26,7 +26,7 @@ from smartgw.transport.headers import (
     FORWARDED_FOR,
     FORWARDED_HOST,
     FORWARDED_PROTO,
-    LINK,
+    PEER_HELLO,
     REAL_IP,
 )
 from smartgw_certs.choice import Certificate
@@ -46,7 +46,7 @@ _ELEMENTS: Final = re.compile(_ELEMENT + rb"(?:[ \t]*,[ \t]*" + _ELEMENT + rb")*
 _PARTS: Final = re.compile(rb"([^=;, \t]+)=(?:\"((?:[^\"\\]|\\.)*)\"|([^;, \t]+))([ \t]*,)?")
 _ESCAPED: Final = re.compile(rb"\\(.)")
 
-Noted = dict[int, bytes]
+NotedHeaders = dict[int, bytes]
 
 
 class ForwardedHeaders:
@@ -67,8 +67,8 @@ class ForwardedHeaders:
         ip = _address(address)
         return ip is not None and any(ip in network for network in self._trusted)
 
-    def told(
-        self, peer: str, scheme: bytes, authority: bytes, noted: Noted
+    def reported_client(
+        self, peer: str, scheme: bytes, authority: bytes, noted: NotedHeaders
     ) -> tuple[str, bytes, bytes]:
         """Return the client's address, scheme and host, as reported by a trusted proxy.
 
@@ -83,25 +83,25 @@ class ForwardedHeaders:
             hops = [element.get(b"for", b"") for element in elements]
             schemes = schemes or [element.get(b"proto", b"") for element in elements]
             hosts = hosts or [element.get(b"host", b"") for element in elements]
-        client, place = self._client(peer, hops or [noted.get(REAL_IP, b"")])
-        told_scheme, told_host = _at(schemes, place).lower(), _at(hosts, place)
+        client, index = self._client(peer, hops or [noted.get(REAL_IP, b"")])
+        reported_scheme, reported_host = _value_at(schemes, index).lower(), _value_at(hosts, index)
         return (
             client,
-            _SCHEMES.get(told_scheme, scheme),
-            authority if hostname_of(told_host) is None else told_host,
+            _SCHEMES.get(reported_scheme, scheme),
+            authority if hostname_of(reported_host) is None else reported_host,
         )
 
     def _client(self, peer: str, hops: list[bytes]) -> tuple[str, int]:
         """Return the last address that is not a trusted proxy, and its index from the end."""
-        client, place = peer, 0
+        client, index = peer, 0
         for number, hop in enumerate(reversed(hops)):
             ip = _address(hop.decode("latin-1"))
             if ip is None:
                 break
-            client, place = str(ip), number
+            client, index = str(ip), number
             if not self.trusts(client):
                 break
-        return client, place
+        return client, index
 
     def lines(
         self, client: str, scheme: bytes, authority: bytes, version: int = HTTP_11
@@ -111,7 +111,7 @@ class ForwardedHeaders:
         `version` is the HTTP version of the request.
         """
         address = client.encode()
-        shown = b'"[%b]"' % address if ":" in client else address
+        node = b'"[%b]"' % address if ":" in client else address
         host = authority
         if not is_token(host):
             # A value from a trusted peer may have originated anywhere, so it is escaped (RFC 9110
@@ -122,7 +122,7 @@ class ForwardedHeaders:
             b"X-Forwarded-For: " + address,
             b"X-Forwarded-Proto: " + scheme,
             b"X-Forwarded-Host: " + authority,
-            b"Forwarded: for=%b;host=%b;proto=%b" % (shown, host, scheme),
+            b"Forwarded: for=%b;host=%b;proto=%b" % (node, host, scheme),
             b"Via: %d.%d %b" % (version // 10, version % 10, self._cluster),
         ]
 
@@ -134,14 +134,14 @@ def _split(value: bytes) -> list[bytes]:
     return [part.strip(b" \t") for part in value.rsplit(b",", MAX_HOPS)[-MAX_HOPS:]]
 
 
-def _at(values: list[bytes], place: int) -> bytes:
+def _value_at(values: list[bytes], index: int) -> bytes:
     """Return the value that belongs to the client.
 
     A proxy that replaces the header leaves only one value.
     """
     if not values:
         return b""
-    return values[-1 - place] if place < len(values) else values[0]
+    return values[-1 - index] if index < len(values) else values[0]
 
 
 def _elements(value: bytes) -> list[dict[bytes, bytes]]:
@@ -152,18 +152,18 @@ def _elements(value: bytes) -> list[dict[bytes, bytes]]:
     if not value or len(value) > _MAX_ELEMENTS_BYTES or not _ELEMENTS.match(value):
         return []
     elements: list[dict[bytes, bytes]] = [{}]
-    for name, quoted, token, ends in _PARTS.findall(value):
+    for name, quoted, token, separator in _PARTS.findall(value):
         elements[-1][name.lower()] = token or _ESCAPED.sub(rb"\1", quoted)
-        if ends:
+        if separator:
             elements.append({})
     return elements[-MAX_HOPS:]
 
 
 def _address(text: str) -> IPv4Address | IPv6Address | None:
     """Parse an IP address, converting an IPv4-mapped address to IPv4."""
-    found = _WITH_PORT.fullmatch(text)
-    if found is not None:
-        text = found[1] or found[2]
+    match = _WITH_PORT.fullmatch(text)
+    if match is not None:
+        text = match[1] or match[2]
     try:
         ip = ip_address(text)
     except ValueError:
@@ -178,7 +178,7 @@ _COMMA: Final = 0x2C
 """Searching for a byte by its integer value is ten times faster."""
 
 
-class LinkEnd:
+class PeerConnectionState:
     """The receiving end of a peer connection, with the state needed to detect replays.
 
     Attributes:
@@ -206,18 +206,18 @@ class ForwardVerifier:
         self,
         loop: asyncio.AbstractEventLoop,
         counters: Counters,
-        on_vouched: Callable[[str], None],
+        on_peer_verified: Callable[[str], None],
     ) -> None:
-        """`on_vouched` is called with the address of a connection after its first valid token."""
-        self.on_vouched = on_vouched
-        self.ring: Keyring | None = None
+        """`on_peer_verified` is called with the address of a connection after its first valid token."""
+        self.on_peer_verified = on_peer_verified
+        self.keyring: Keyring | None = None
         """The keys shared with the clusters in the current directory, or None without a directory.
         """
         self._loop = loop
         self._counters = counters
         self._offset = time.time() - loop.time()
 
-    def open(self, request: RequestHead, asked: bytes, kept: float) -> tuple[LinkEnd, bytes] | None:
+    def open(self, request: RequestHead, hello: bytes, idle_timeout: float) -> tuple[PeerConnectionState, bytes] | None:
         """Accept a peer connection.
 
         A sender that cannot prove a cluster's key gets the same response as for any reserved path.
@@ -230,49 +230,49 @@ class ForwardVerifier:
         Returns:
             The connection's state and the response body, or None if this is not a valid handshake.
         """
-        ring = self.ring
-        if ring is None or request.target != peer_hello.PATH:
+        keyring = self.keyring
+        if keyring is None or request.target != peer_hello.PATH:
             return None
         if request.method != b"POST" or request.length or not request.keep_alive:
             return None
         nonce = os.urandom(NONCE_BYTES)
         answer = peer_hello.accept(
-            value=asked, ring=ring, link_nonce=nonce, now_ms=self._now_ms(), kept=kept
+            value=hello, ring=keyring, link_nonce=nonce, now_ms=self._now_ms(), idle_timeout=idle_timeout
         )
         if isinstance(answer, TokenFault):
             self._counters.peer_connections_rejected[answer] += 1
             return None
         self._counters.peer_connections_accepted += 1
-        return LinkEnd(answer[0], nonce), answer[1]
+        return PeerConnectionState(answer[0], nonce), answer[1]
 
-    def judge(self, link: LinkEnd | None, request: RequestHead, sent: bytes) -> ForwardToken | None:
+    def verify_token(self, peer_connection: PeerConnectionState | None, request: RequestHead, token: bytes) -> ForwardToken | None:
         """Return the valid forward token of a request, or None, and count the result.
 
         `peer_connection` is the request's connection, and `token` the value of `x-smartgw-forward`.
         """
-        found: ForwardToken | TokenFault
-        if link is None or self.ring is None:
-            found = TokenFault.NO_PEER_CONNECTION
-        elif _COMMA in sent:
-            found = TokenFault.MULTIPLE_TOKENS
+        result: ForwardToken | TokenFault
+        if peer_connection is None or self.keyring is None:
+            result = TokenFault.NO_PEER_CONNECTION
+        elif _COMMA in token:
+            result = TokenFault.MULTIPLE_TOKENS
         else:
-            found = verify(
-                value=sent,
-                keys=self.ring,
+            result = verify(
+                value=token,
+                keys=self.keyring,
                 method=request.method,
                 authority=request.authority,
                 target=request.target,
-                nonce=link.nonce,
-                last_counter=link.counter,
+                nonce=peer_connection.nonce,
+                last_counter=peer_connection.counter,
                 now_ms=self._now_ms(),
             )
-        if isinstance(found, TokenFault):
-            self._counters.forward_tokens_rejected[found] += 1
+        if isinstance(result, TokenFault):
+            self._counters.forward_tokens_rejected[result] += 1
             return None
-        assert link is not None
-        link.counter = found.counter
+        assert peer_connection is not None
+        peer_connection.counter = result.counter
         self._counters.forward_tokens_accepted += 1
-        return found
+        return result
 
     def _now_ms(self) -> int:
         return int((self._loop.time() + self._offset) * 1000)
@@ -301,7 +301,7 @@ class ClientAddress:
         "_forwarded",
         "_lines",
         "_scheme",
-        "_stranger",
+        "_untrusted",
         "_verifier",
         "_version",
         "certificate",
@@ -309,13 +309,13 @@ class ClientAddress:
         "covered",
         "edge",
         "hsts",
-        "inside",
-        "link",
+        "private",
+        "peer_connection",
         "peer",
         "scheme",
         "server_name",
         "trusted",
-        "vouched",
+        "verified_peer",
     )
 
     def __init__(
@@ -324,7 +324,7 @@ class ClientAddress:
         verifier: ForwardVerifier,
         scheme: bytes,
         client: str | None = None,
-        stranger: bool = False,
+        untrusted: bool = False,
     ) -> None:
         """Describe a new connection.
 
@@ -337,56 +337,56 @@ class ClientAddress:
         self.scheme = scheme
         self.peer = client or ""
         self.cluster = ""
-        self.vouched = False
+        self.verified_peer = False
         self.trusted = False
         self.certificate: Certificate | None = None
         self.covered = b""
         self.server_name = b""
         self.edge: Sequence[IPv4Network | IPv6Network] | None = None
-        self.inside = False
+        self.private = False
         self.hsts: int | None = None
-        self.link: LinkEnd | None = None
+        self.peer_connection: PeerConnectionState | None = None
         self._client = ""
         self._scheme = self._authority = b""
         self._version = 0
         self._lines: list[bytes] = []
-        self._stranger = stranger
+        self._untrusted = untrusted
 
     def connected(self, transport: asyncio.BaseTransport) -> bool:
         """Read the address from the socket, unless it is already known.
 
         Return False if that fails, or if the address may not connect to this listener.
         """
-        self.peer = self.peer or address_of(transport)
+        self.peer = self.peer or remote_address(transport)
         if self.edge is not None:
-            ip = ip_of(self.peer)
+            ip = parse_client_ip(self.peer)
             if ip is None or not any([ip in network for network in self.edge]):
                 return False
-        self.trusted = not self._stranger and self._forwarded.trusts(self.peer)
+        self.trusted = not self._untrusted and self._forwarded.trusts(self.peer)
         return bool(self.peer)
 
-    def open_link(self, request: RequestHead, kept: float) -> bytes | None:
+    def accept_peer_handshake(self, request: RequestHead, idle_timeout: float) -> bytes | None:
         """Accept a peer handshake and return its response body, or None for any other request.
 
         `idle_timeout` is the number of seconds before the gateway closes an idle connection.
         """
-        if self.link is not None:
+        if self.peer_connection is not None:
             return None
-        opened = self._verifier.open(request, request.noted[LINK], kept)
+        opened = self._verifier.open(request, request.captured[PEER_HELLO], idle_timeout)
         if opened is None:
             return None
-        self.link, answer = opened
-        self.cluster = self.link.cluster
+        self.peer_connection, answer = opened
+        self.cluster = self.peer_connection.cluster
         return answer
 
     def forwarding(self, request: RequestHead) -> tuple[str, list[bytes]]:
         """Return the client's address, and the header lines that report it to the host."""
         client, scheme, host = self.peer, self.scheme, request.authority
         if self.trusted:
-            client, scheme, host = self._forwarded.told(client, scheme, host, request.noted)
-        return client, self._told(client, scheme, host, request.version)
+            client, scheme, host = self._forwarded.reported_client(client, scheme, host, request.captured)
+        return client, self._forwarding_lines(client, scheme, host, request.version)
 
-    def _told(self, client: str, scheme: bytes, authority: bytes, version: int) -> list[bytes]:
+    def _forwarding_lines(self, client: str, scheme: bytes, authority: bytes, version: int) -> list[bytes]:
         """Return the forwarding header lines, reusing those of the last request if possible."""
         same = client == self._client and scheme == self._scheme and version == self._version
         if not same or authority != self._authority:
@@ -400,29 +400,29 @@ class ClientAddress:
     def caller_scheme(self, request: RequestHead) -> bytes:
         """Return b"http" or b"https": how the client connected, possibly to a trusted proxy."""
         if self.trusted:
-            told = self._forwarded.told(self.peer, self.scheme, b"", request.noted)
-            return told[1]
+            reported = self._forwarded.reported_client(self.peer, self.scheme, b"", request.captured)
+            return reported[1]
         return self.scheme
 
-    def marked_forwarding(self, request: RequestHead, mark: ForwardToken) -> list[bytes]:
+    def peer_forwarding_lines(self, request: RequestHead, token: ForwardToken) -> list[bytes]:
         """Return the header lines that report the client of a forwarded request to the host."""
-        host = request.noted.get(FORWARDED_HOST, request.authority)
-        return self._told(mark.client, mark.scheme, host, request.version)
+        host = request.captured.get(FORWARDED_HOST, request.authority)
+        return self._forwarding_lines(token.client, token.scheme, host, request.version)
 
-    def mark(self, request: RequestHead, sent: bytes) -> ForwardToken | None:
+    def verify_forward_token(self, request: RequestHead, token: bytes) -> ForwardToken | None:
         """Verify the forward token of a request. Return None if it is invalid (contract 4.5).
 
         `token` is the value of `x-smartgw-forward`.
         """
-        mark = self._verifier.judge(self.link, request, sent)
-        if mark is not None and not self.vouched:
+        verify_forward_token = self._verifier.verify_token(self.peer_connection, request, token)
+        if verify_forward_token is not None and not self.verified_peer:
             # Only a valid token proves that the handshake was not replayed.
-            self.vouched = True
-            self._verifier.on_vouched(self.peer)
-        return mark
+            self.verified_peer = True
+            self._verifier.on_peer_verified(self.peer)
+        return verify_forward_token
 
 
-def address_of(transport: asyncio.BaseTransport) -> str:
+def remote_address(transport: asyncio.BaseTransport) -> str:
     """Return the remote IP address, converting an IPv4-mapped address to IPv4.
 
     The result is empty if the connection was reset, because the kernel then discards the address.

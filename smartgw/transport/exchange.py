@@ -11,13 +11,13 @@ from enum import Enum, IntEnum, auto
 from typing import Final
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.client_ip import caller_of, identity_key
+from smartgw.base.client_ip import client_ip_key, identity_key
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.labels import TokenKind
 from smartgw.base.telemetry.model_counts import CallReport
 from smartgw.base.telemetry.traces import Trace
-from smartgw.routing.canary import RolloutSide
+from smartgw.routing.canary import RolloutVariant
 from smartgw.routing.clusters.failover import RetryPlan
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.view import ClusterView
@@ -25,9 +25,9 @@ from smartgw.routing.consumer import Consumer, ValidCredential
 from smartgw.routing.rules.routed import DeployedCall, PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.client_address import ClientAddress
-from smartgw.transport.limit_headers import LimitFields
+from smartgw.transport.limit_headers import LimitHeaders
 from smartgw_hosts import guard
-from smartgw_hosts.http.heads import HTTP_11, FieldNames, RequestHead, ResponseHead
+from smartgw_hosts.http.heads import HTTP_11, HeaderClassifier, RequestHead, ResponseHead
 from smartgw_hosts.http.writer import FlushQueue
 
 SAFE_METHODS: Final = frozenset(method.encode() for method in guard.SAFE_METHODS)
@@ -55,9 +55,9 @@ class FilterAction(Enum):
 
     WAIT = auto()
     """The filter calls `ExchangeHandler.resume` later."""
-    ANSWER = auto()
+    PREFLIGHT = auto()
     """Answer a CORS preflight."""
-    PROVE = auto()
+    ACME_CHALLENGE = auto()
     """Answer an ACME challenge with the text in `detail`."""
     REPLY = auto()
     """Send the response that a plugin has produced."""
@@ -189,7 +189,7 @@ class UpstreamStream(ABC):
         """Abort the exchange, so that the host does not treat a partial request as complete."""
 
     @abstractmethod
-    def cut(self) -> None:
+    def abort_all(self) -> None:
         """Abort everything on this connection, because the host lost its enrollment
         (contract 1.4).
         """
@@ -202,7 +202,7 @@ class UpstreamStream(ABC):
         """
 
     @abstractmethod
-    def dismissed(self) -> None:
+    def transport_closed(self) -> None:
         """Release the transport that was handed over, because it has closed."""
 
 
@@ -225,7 +225,7 @@ class UpgradedConnection(ABC):
         """Close both sides."""
 
 
-_MOST_FAILING = 4_096
+_MAX_FAILING_APPS = 4_096
 
 
 class ConnectionPool(ABC):
@@ -250,7 +250,7 @@ class ConnectionPool(ABC):
 
     def failed(self, app_id: str, *, answered: bool = False) -> None:
         """Count a failure of an app. `answered` distinguishes a 5xx response from no response."""
-        if len(self.failures) >= _MOST_FAILING:
+        if len(self.failures) >= _MAX_FAILING_APPS:
             self.failures.clear()
         self.failures[app_id] = self.failures.get(app_id, 0) + 1
 
@@ -259,7 +259,7 @@ class ConnectionPool(ABC):
         self.failures.pop(app_id, None)
 
     @abstractmethod
-    def take(self, exchange: "Exchange") -> UpstreamStream | None:
+    def acquire(self, exchange: "Exchange") -> UpstreamStream | None:
         """Return a free stream, or queue the exchange and return None.
 
         A queued exchange is later passed to `ExchangeHandler.stream_ready`, or to `attempt_failed`
@@ -278,7 +278,7 @@ class ConnectionPool(ABC):
         """Return the limit that keeps waiting requests from getting a stream, or None."""
         return None
 
-    def has_another(self, since: float) -> bool:
+    def has_other_endpoint(self, since: float) -> bool:
         """Return whether another endpoint of this pool has responded since `since`."""
         return False
 
@@ -297,8 +297,8 @@ class ExchangeHandler(ABC):
 
     counters: Counters
     flush_queue: FlushQueue
-    request_names: FieldNames
-    trusted_request_names: FieldNames
+    request_names: HeaderClassifier
+    trusted_request_names: HeaderClassifier
     shedding: bool
     upgraded: dict[str, int]
 
@@ -309,7 +309,7 @@ class ExchangeHandler(ABC):
         """Start processing a request whose head is complete. The body so far is in `pending`."""
 
     @abstractmethod
-    def turn_away(self, exchange: "Exchange", reason: Reason, detail: str) -> None:
+    def reject(self, exchange: "Exchange", reason: Reason, detail: str) -> None:
         """Reject a malformed request. Called instead of `accept`."""
 
     @abstractmethod
@@ -325,7 +325,7 @@ class ExchangeHandler(ABC):
         """Process the end of the request body."""
 
     @abstractmethod
-    def give_up(self, exchange: "Exchange", reason: Reason, detail: str = "") -> None:
+    def fail(self, exchange: "Exchange", reason: Reason, detail: str = "") -> None:
         """Reject the request, or abort a response that has started.
 
         The host never sees a partial request as complete.
@@ -355,7 +355,7 @@ class ExchangeHandler(ABC):
     # ---- called by pools ----
 
     @abstractmethod
-    def carry(self, exchange: "Exchange", stream: UpstreamStream) -> None:
+    def stream_ready(self, exchange: "Exchange", stream: UpstreamStream) -> None:
         """Send a queued exchange on a stream that is now free."""
 
     @abstractmethod
@@ -370,11 +370,11 @@ class ExchangeHandler(ABC):
         """Handle a slow response, while the host is being health-checked."""
 
     @abstractmethod
-    def fell_silent(self, exchange: "Exchange") -> None:
+    def host_unresponsive(self, exchange: "Exchange") -> None:
         """Handle a host that no longer responds to any request or check."""
 
     @abstractmethod
-    def peer_heard(self, cluster_id: str) -> None:
+    def peer_responded(self, cluster_id: str) -> None:
         """Record that a peer's gateway is responding again."""
 
     # ---- called by upstream connections ----
@@ -407,7 +407,7 @@ class ExchangeHandler(ABC):
         """Process a 101 response."""
 
     @abstractmethod
-    def not_begun(self, exchange: "Exchange") -> None:
+    def retry_unprocessed(self, exchange: "Exchange") -> None:
         """Retry a request that was sent but certainly not processed (RFC 9113 8.7)."""
 
     @abstractmethod
@@ -418,10 +418,10 @@ class ExchangeHandler(ABC):
 
     # ---- internal errors ----
 
-    def run(self, exchange: "Exchange", work: Callable[..., object], *arguments: object) -> None:
+    def run(self, exchange: "Exchange", callback: Callable[..., object], *arguments: object) -> None:
         """Call `work(exchange, *arguments)`. An exception ends this exchange only."""
         try:
-            work(exchange, *arguments)
+            callback(exchange, *arguments)
         except Exception as error:
             self.crashed(exchange, error)
 
@@ -522,9 +522,9 @@ class Attempts:
         self.tunnel_failures = 0
         self.peer_url = ""
 
-    def tried_and(self, pool: ConnectionPool | None) -> set[ConnectionPool]:
+    def tried_with(self, pool: ConnectionPool | None) -> set[ConnectionPool]:
         """Return a new set of the tried hosts and `pool`."""
-        return {one for one in (*(self.tried or ()), pool) if one is not None}
+        return {tried_pool for tried_pool in (*(self.tried or ()), pool) if tried_pool is not None}
 
 
 _NONE: Final[Sent] = Sent.NONE
@@ -576,9 +576,9 @@ class Exchange:
 
     __slots__ = (
         "admitted",
-        "asked",
+        "target",
         "attempts",
-        "began",
+        "response_started",
         "call",
         "charged",
         "client",
@@ -588,18 +588,18 @@ class Exchange:
         "downstream",
         "forward",
         "forwarding",
-        "gap",
+        "idle_timeout",
         "hostname",
         "limits",
-        "link",
-        "mark",
+        "pool",
+        "forward_token",
         "next_filter",
-        "over",
-        "patience",
+        "ended",
+        "timeout",
         "pending",
         "pending_size",
         "preflight",
-        "reached",
+        "exceeded_limit",
         "reason",
         "received",
         "refusal",
@@ -610,24 +610,24 @@ class Exchange:
         "routed",
         "sent",
         "sent_bytes",
-        "side",
+        "variant",
         "started",
         "status",
         "subprotocol",
         "tenant",
         "trace",
         "trailers",
-        "until",
+        "response_deadline",
         "upgrade",
         "upstream",
         "vhost",
         "view",
-        "wait",
-        "whole",
+        "retry_after",
+        "replayable",
     )
 
     def __init__(
-        self, downstream: Downstream, request: RequestHead, started: float, patience: float
+        self, downstream: Downstream, request: RequestHead, started: float, timeout: float
     ) -> None:
         self.downstream = downstream
         self.request = request
@@ -639,34 +639,34 @@ class Exchange:
         self.relay: UpgradedConnection | None = None
         self.subprotocol = b""
         self.view: ClusterView | None = None
-        self.mark: ForwardToken | None = None
+        self.forward_token: ForwardToken | None = None
         self.forward: TokenKind | None = None
         self.attempts: Attempts | None = None
-        self.patience = patience
-        self.until = started + patience
-        self.gap = 0
-        self.began = False
-        self.whole = False
+        self.timeout = timeout
+        self.response_deadline = started + timeout
+        self.idle_timeout = 0
+        self.response_started = False
+        self.replayable = False
         self.trace: Trace | None = None
         self.forwarding = _NO_LINES
         self.hostname = b""
         self.request_id = b""
         self.vhost: VirtualHost | None = None
-        self.asked: VirtualHost | None = None
+        self.target: VirtualHost | None = None
         self.routed: Routed | None = None
-        self.side: RolloutSide | None = None
-        self.link: ConnectionPool | None = None
+        self.variant: RolloutVariant | None = None
+        self.pool: ConnectionPool | None = None
         self.upstream: UpstreamStream | None = None
         self.upgrade: bytes | None = None
         self.pending: list[bytes] | None = None
         self.pending_size = 0
         self.trailers = _NO_LINES
         self.preflight: list[bytes] | None = None
-        self.limits: LimitFields | None = None
-        self.wait = 0
+        self.limits: LimitHeaders | None = None
+        self.retry_after = 0
         self.charged = 0
         self.detail = ""
-        self.reached: CapacityLimit | None = None
+        self.exceeded_limit: CapacityLimit | None = None
         self.next_filter = 0
         self.refusal: Reason | None = None
         self.reason: Reason | None = None
@@ -677,12 +677,12 @@ class Exchange:
         self.request_done = False
         self.admitted = False
         self.tenant = ""
-        self.over = False
+        self.ended = False
 
     @property
     def app_id(self) -> str:
         """The id of the app whose hosts receive the request, empty until it is chosen."""
-        return "" if self.asked is None else self.asked.app_id
+        return "" if self.target is None else self.target.app_id
 
     @property
     def plan(self) -> RetryPlan | None:
@@ -703,62 +703,62 @@ class Exchange:
     @property
     def stopped(self) -> bool:
         """Whether the exchange has ended, or is suspended while a plugin handles its response."""
-        return self.over or (self.routed is not None and self.routed.held is not None)
+        return self.ended or (self.routed is not None and self.routed.held is not None)
 
     @property
-    def lasting(self) -> bool:
+    def long_lived(self) -> bool:
         """Whether this is a streaming response or a model call, which a drain waits for (11.1)."""
         vhost = self.vhost
         if vhost is None or not vhost.app_id:
             return False
         if self.status or self.deployed is not None:
             return True
-        return vhost.policy.terms is not None and vhost.policy.terms.llm is not None
+        return vhost.policy.access is not None and vhost.policy.access.llm is not None
 
     @property
     def caller(self) -> str:
         """The caller for counters: the consumer, or else the client address (contract 6.1)."""
-        return caller_of(self.client) if self.consumer is None else self.consumer.text
+        return client_ip_key(self.client) if self.consumer is None else self.consumer.text
 
     @property
-    def caller_word(self) -> str:
+    def caller_key(self) -> str:
         """The caller for Redis keys: a string without spaces that does not reveal an identity."""
         consumer = self.consumer
         if consumer is None:
-            return caller_of(self.client)
+            return client_ip_key(self.client)
         return identity_key(consumer.kind.value, consumer.issuer, consumer.name)
 
     @property
-    def inside(self) -> bool:
+    def private(self) -> bool:
         """Whether the client is on the private listener, and so may call any app
         (contract 14.3).
         """
-        mark = self.mark
-        return self.downstream.client_address.inside if mark is None else mark.inside
+        forward_token = self.forward_token
+        return self.downstream.client_address.private if forward_token is None else forward_token.inside
 
-    def told(self, request: RequestHead) -> list[bytes]:
+    def identity_lines(self, request: RequestHead) -> list[bytes]:
         """Return the header lines that identify the client to a host, and the app if Host does not.
 
         `request` is the head that the host receives. Call this only after routing.
         """
-        asked = self.asked
-        assert asked is not None
+        target = self.target
+        assert target is not None
         same = request.authority is self.request.authority
         name = self.hostname if same else request.authority
         lines = self.forwarding
-        if asked.outside:
+        if target.external:
             return lines
         if self.consumer is not None:
             lines = [self.consumer.line, *lines]
-        return lines if name.startswith(asked.prefix) else [guard.app_line(asked.app_id), *lines]
+        return lines if name.startswith(target.prefix) else [guard.app_line(target.app_id), *lines]
 
-    def wait_for(self, seconds: float) -> None:
+    def set_timeout(self, seconds: float) -> None:
         """Override the response header timeout for this exchange."""
-        self.patience = seconds
-        self.until = self.started + seconds
+        self.timeout = seconds
+        self.response_deadline = self.started + seconds
         self.downstream.await_head()
 
-    def hold(self, payload: bytes) -> None:
+    def buffer_body(self, payload: bytes) -> None:
         """Buffer body bytes until an upstream connection is free."""
         if self.pending is None:
             self.pending = [payload]
@@ -766,16 +766,16 @@ class Exchange:
             self.pending.append(payload)
         self.pending_size += len(payload)
 
-    def keep(self, payload: bytes) -> None:
+    def buffer_for_retry(self, payload: bytes) -> None:
         """Keep a copy of sent body bytes for a retry, while the whole body is small enough."""
         if self.received > PENDING_LIMIT:
-            self.whole = False
+            self.replayable = False
             self.pending = None
         else:
-            self.hold(payload)
+            self.buffer_body(payload)
 
 
-def no_request() -> RequestHead:
+def placeholder_request() -> RequestHead:
     """Return a placeholder for a request head that could not be parsed."""
     head = RequestHead()
     head.method = b""
@@ -783,7 +783,7 @@ def no_request() -> RequestHead:
     head.authority = b""
     head.lines = []
     head.marked = []
-    head.noted = {}
+    head.captured = {}
     head.length = 0
     head.version = HTTP_11
     head.upgrade = ()

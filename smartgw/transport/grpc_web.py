@@ -19,28 +19,28 @@ _PADDED: Final = re.compile(rb"[^=]+=*")
 class GrpcWebCall:
     """A gRPC-Web call. `text` means that its bodies are base64-encoded."""
 
-    __slots__ = ("_left", "_text")
+    __slots__ = ("_remainder", "_text")
 
     def __init__(self, *, text: bool) -> None:
         self._text = text
-        self._left = b""
+        self._remainder = b""
 
     @classmethod
-    def of(cls, fields: list[tuple[bytes, bytes]]) -> Self | None:
+    def from_headers(cls, headers: list[tuple[bytes, bytes]]) -> Self | None:
         """Convert the headers of a gRPC-Web request to gRPC in place. Return None for other
         requests.
         """
-        for place, (name, value) in enumerate(fields):
+        for index, (name, value) in enumerate(headers):
             if name == b"content-type":
                 if not value.startswith(_WEB):
                     return None
                 text = value.startswith(_TEXT)
                 kind = value.removeprefix(_TEXT if text else _WEB)
-                fields[place] = (name, _GRPC + kind)
-                fields[:] = [
-                    field for field in fields if field[0] not in (b"te", b"content-length")
+                headers[index] = (name, _GRPC + kind)
+                headers[:] = [
+                    header for header in headers if header[0] not in (b"te", b"content-length")
                 ]
-                fields.append((b"te", b"trailers"))
+                headers.append((b"te", b"trailers"))
                 return cls(text=text)
         return None
 
@@ -48,22 +48,22 @@ class GrpcWebCall:
         """Decode a part of the request body. Raises ValueError for invalid base64."""
         if not self._text:
             return payload
-        data = self._left + payload
+        data = self._remainder + payload
         end = len(data) & ~3
-        self._left = data[end:]
+        self._remainder = data[end:]
         return b"".join(base64.b64decode(part) for part in _PADDED.findall(data[:end]))
 
-    def answer_lines(self, lines: list[bytes]) -> list[bytes]:
+    def response_lines(self, lines: list[bytes]) -> list[bytes]:
         """Return the response headers for the browser."""
         kind = b"content-type: " + _GRPC
         web = b"content-type: " + (_TEXT if self._text else _WEB)
         return [web + line[len(kind) :] if line.startswith(kind) else line for line in lines]
 
-    def answer_body(self, payload: bytes) -> bytes:
+    def response_body(self, payload: bytes) -> bytes:
         """Encode a part of the response body for the browser."""
         return base64.b64encode(payload) if self._text else payload
 
     def trailers(self, lines: Iterable[bytes]) -> bytes:
         """Return the trailers as the last frame of the response body."""
         block = b"".join(b"%b\r\n" % line for line in lines)
-        return self.answer_body(_TRAILERS + len(block).to_bytes(4) + block)
+        return self.response_body(_TRAILERS + len(block).to_bytes(4) + block)

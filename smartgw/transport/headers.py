@@ -10,54 +10,54 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from smartgw.base.header_names import HOP_BY_HOP, LIMITS, RESERVED
-from smartgw.routing.credentials import FIELDS, SUBPROTOCOLS
+from smartgw.base.header_names import HOP_BY_HOP, RATE_LIMIT_PREFIXES, RESERVED_HEADER_PREFIXES
+from smartgw.routing.credentials import CREDENTIAL_HEADERS, SUBPROTOCOLS
 from smartgw_hosts.http.heads import (
-    ALIKE,
+    ANY_SPELLING,
     CHUNKED,
     DROP,
-    KEPT,
+    CAPTURED_AND_FORWARDED,
     MARK,
-    NOTED,
+    CAPTURED,
     PASS,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     RequestHead,
     ResponseHead,
-    is_line,
+    is_valid_line,
     parse_parts,
     parse_response,
 )
-from smartgw_hosts.http.syntax import members, name_as_read, only
+from smartgw_hosts.http.syntax import split_header_list, normalize_header_name, allowed_bytes_table
 
 # Request headers that the gateway reads and replaces.
-REQUEST_ID: Final = NOTED
-FORWARDED_FOR: Final = NOTED + 1
-FORWARDED_PROTO: Final = NOTED + 2
-FORWARDED_HOST: Final = NOTED + 3
-FORWARDED: Final = NOTED + 4
-TE: Final = NOTED + 5
-FORWARD: Final = NOTED + 6
-LINK: Final = NOTED + 7
-DEPLOYMENT: Final = NOTED + 8
-CHARGE: Final = NOTED + 9
-PROXY_CREDENTIAL: Final = NOTED + 10
+REQUEST_ID: Final = CAPTURED
+FORWARDED_FOR: Final = CAPTURED + 1
+FORWARDED_PROTO: Final = CAPTURED + 2
+FORWARDED_HOST: Final = CAPTURED + 3
+FORWARDED: Final = CAPTURED + 4
+TE: Final = CAPTURED + 5
+FORWARD: Final = CAPTURED + 6
+PEER_HELLO: Final = CAPTURED + 7
+DEPLOYMENT: Final = CAPTURED + 8
+CHARGE: Final = CAPTURED + 9
+PROXY_CREDENTIAL: Final = CAPTURED + 10
 """Proxy-Authorization, which is sent only to a forward auth service."""
 # Request headers that the gateway reads and passes on. REAL_IP is accepted only from trusted
 # proxies, and TRACEPARENT is read only when tracing is enabled.
-ORIGIN: Final = KEPT
-ASKED_METHOD: Final = KEPT + 1
-ASKED_NAMES: Final = KEPT + 2
-VIA: Final = KEPT + 3
-REAL_IP: Final = KEPT + 4
-TRACEPARENT: Final = KEPT + 5
-CREDENTIAL: Final = ALIKE
+ORIGIN: Final = CAPTURED_AND_FORWARDED
+PREFLIGHT_METHOD: Final = CAPTURED_AND_FORWARDED + 1
+PREFLIGHT_HEADERS: Final = CAPTURED_AND_FORWARDED + 2
+VIA: Final = CAPTURED_AND_FORWARDED + 3
+REAL_IP: Final = CAPTURED_AND_FORWARDED + 4
+TRACEPARENT: Final = CAPTURED_AND_FORWARDED + 5
+CREDENTIAL: Final = ANY_SPELLING
 """All headers that can carry a credential (contract 14.6)."""
 # Response headers that the gateway reads and removes: the owner from a host's write guard (contract
 # 4.8), the failure from a peer or sidecar (4.7, 3.7), and the caller from the gateway's API.
-GUARD: Final = NOTED
-ANSWER: Final = NOTED + 1
-CALLER: Final = NOTED + 2
+GUARD: Final = CAPTURED
+ANSWER: Final = CAPTURED + 1
+CALLER: Final = CAPTURED + 2
 
 _READ = {
     b"x-request-id": REQUEST_ID,
@@ -67,15 +67,15 @@ _READ = {
     b"forwarded": FORWARDED,
     b"te": TE,
     b"x-smartgw-forward": FORWARD,
-    b"x-smartgw-link": LINK,
+    b"x-smartgw-link": PEER_HELLO,
     b"x-smartgw-deployment": DEPLOYMENT,
     b"x-smartgw-charge": CHARGE,
     b"proxy-authorization": PROXY_CREDENTIAL,
     b"origin": ORIGIN,
-    b"access-control-request-method": ASKED_METHOD,
-    b"access-control-request-headers": ASKED_NAMES,
+    b"access-control-request-method": PREFLIGHT_METHOD,
+    b"access-control-request-headers": PREFLIGHT_HEADERS,
     b"via": VIA,
-    **dict.fromkeys((*FIELDS, SUBPROTOCOLS), CREDENTIAL),
+    **dict.fromkeys((*CREDENTIAL_HEADERS, SUBPROTOCOLS), CREDENTIAL),
 }
 _MARKED = (b"set-cookie", b"vary")
 
@@ -112,8 +112,8 @@ _NEVER_TRAILERS = frozenset(
     )
 )
 
-_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
-_REQUEST_ID: Final = only(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._:-")
+_WEBSOCKET_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+_REQUEST_ID: Final = allowed_bytes_table(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._:-")
 _COOKIE_DOMAIN = re.compile(rb"[0-9a-z_.-]+\Z")
 _DOMAIN_ATTRIBUTE = re.compile(rb"[ \t]*domain[ \t]*(?:=|\Z)", re.IGNORECASE)
 # These limits bound parsing time, and legitimate messages never reach them: proxies in Via, codings
@@ -122,98 +122,98 @@ _MAX_HOPS, _MAX_CODINGS = 32, 16
 _MAX_ATTRIBUTES, _MAX_DOMAINS = 32, 2
 
 
-def request_names(removed: Iterable[str], *, traced: bool = False) -> FieldNames:
+def request_names(removed: Iterable[str], *, traced: bool = False) -> HeaderClassifier:
     """Return the classifier for request headers from clients.
 
     `removed` lists more headers to drop. A trailing `*` matches any suffix.
     """
     read = _READ | {b"traceparent": TRACEPARENT} if traced else _READ
-    named = {name_as_read(name.encode()) for name in removed if name[-1:] != "*"}
+    named = {normalize_header_name(name.encode()) for name in removed if name[-1:] != "*"}
     dropped = HOP_BY_HOP.difference(read) | named
-    families = (name_as_read(name[:-1].encode()) for name in removed if name[-1:] == "*")
-    beginnings = (*RESERVED, *families)
+    families = (normalize_header_name(name[:-1].encode()) for name in removed if name[-1:] == "*")
+    prefixes = (*RESERVED_HEADER_PREFIXES, *families)
 
     def classify(name: bytes) -> int:
         if name in dropped:
             return DROP
         if name == b"user-agent":
             return MARK
-        return read.get(name, DROP if name.startswith(beginnings) else PASS)
+        return read.get(name, DROP if name.startswith(prefixes) else PASS)
 
-    return FieldNames(classify)
+    return HeaderClassifier(classify)
 
 
-def trusted_request_names(ours: Iterable[str] = (), *, traced: bool = False) -> FieldNames:
+def trusted_request_names(reserved: Iterable[str] = (), *, traced: bool = False) -> HeaderClassifier:
     """Return the classifier for request headers from trusted proxies and peer gateways.
 
     The headers in `proxy.removed_headers` pass, because the sender has already filtered them.
     `reserved` lists more headers that only the gateway may set.
     """
 
-    others = request_names(ours, traced=traced)
+    client_names = request_names(reserved, traced=traced)
 
     def classify(name: bytes) -> int:
-        return REAL_IP if name == b"x-real-ip" else others[name]
+        return REAL_IP if name == b"x-real-ip" else client_names[name]
 
-    return FieldNames(classify)
+    return HeaderClassifier(classify)
 
 
-def response_names() -> FieldNames:
+def response_names() -> HeaderClassifier:
     """Return the classifier for response headers from hosts.
 
     Set-Cookie is marked for `without_wide_domain`, and Vary and Access-Control-* for
     `routing/cors.py`.
     """
     read = {b"x-smartgw-owner": GUARD, b"x-smartgw-answer": ANSWER}
-    return _response_names(read, (*RESERVED, *LIMITS))
+    return _response_names(read, (*RESERVED_HEADER_PREFIXES, *RATE_LIMIT_PREFIXES))
 
 
-def peer_response_names() -> FieldNames:
+def peer_response_names() -> HeaderClassifier:
     """Return the classifier for response headers from peers, whose rate limit headers
     pass (6.2).
     """
     # The client needs to know the output cap that the serving cluster applied.
     read = {b"x-smartgw-answer": ANSWER, b"x-smartgw-output-cap": PASS}
-    return _response_names(read, RESERVED)
+    return _response_names(read, RESERVED_HEADER_PREFIXES)
 
 
-def api_response_names() -> FieldNames:
+def api_response_names() -> HeaderClassifier:
     """Return the classifier for response headers from the gateway's API, which has its
     own limits.
     """
-    return _response_names({b"x-smartgw-caller": CALLER}, RESERVED)
+    return _response_names({b"x-smartgw-caller": CALLER}, RESERVED_HEADER_PREFIXES)
 
 
-def _response_names(read: dict[bytes, int], ours: tuple[bytes, ...]) -> FieldNames:
+def _response_names(read: dict[bytes, int], reserved: tuple[bytes, ...]) -> HeaderClassifier:
     def classify(name: bytes) -> int:
         if name in read:
             return read[name]
-        if name in HOP_BY_HOP or name in (b"te", b"x-request-id") or name.startswith(ours):
+        if name in HOP_BY_HOP or name in (b"te", b"x-request-id") or name.startswith(reserved):
             return DROP
         if name in _MARKED or name.startswith(b"access-control-"):
             return MARK
         return PASS
 
-    return FieldNames(classify)
+    return HeaderClassifier(classify)
 
 
 def passing_trailers(
-    trailers: Sequence[bytes], names: FieldNames, nominated: frozenset[bytes] = frozenset()
+    trailers: Sequence[bytes], names: HeaderClassifier, nominated: frozenset[bytes] = frozenset()
 ) -> list[bytes]:
     """Return the trailer lines that may pass.
 
     Trailers for framing, routing or the gateway are removed, as are those listed in `nominated`.
     """
-    stopped = _NEVER_TRAILERS | nominated if nominated else _NEVER_TRAILERS
+    blocked = _NEVER_TRAILERS | nominated if nominated else _NEVER_TRAILERS
     passing = []
     for line in trailers:
         name = line[: line.index(b":")]
-        if names[name] == PASS and name_as_read(name) not in stopped:
+        if names[name] == PASS and normalize_header_name(name) not in blocked:
             passing.append(line)
     return passing
 
 
-def has_been_at(via: bytes, cluster: bytes) -> bool:
+def via_includes(via: bytes, cluster: bytes) -> bool:
     """Return whether a Via header (RFC 9110 7.6.3) names this cluster, which indicates a loop.
 
     Only the last elements count, because the client may have sent the earlier ones.
@@ -227,9 +227,9 @@ def has_been_at(via: bytes, cluster: bytes) -> bool:
     return False
 
 
-def is_request_id(sent: bytes) -> bool:
+def is_request_id(value: bytes) -> bool:
     """Return whether a client's request id is valid and can be kept (contract 3.5)."""
-    return 0 < len(sent) <= 64 and sent.translate(_REQUEST_ID) == sent
+    return 0 < len(value) <= 64 and value.translate(_REQUEST_ID) == value
 
 
 def is_event_stream(head: ResponseHead) -> bool:
@@ -241,20 +241,20 @@ def is_event_stream(head: ResponseHead) -> bool:
 def first_value(lines: Iterable[bytes], name: bytes) -> bytes | None:
     """Return the value of the first header with this lower-case name. Not for the hot path."""
     for line in lines:
-        found, _, value = line.partition(b":")
-        if found.lower() == name:
+        line_name, _, value = line.partition(b":")
+        if line_name.lower() == name:
             return value.strip(b" \t")
     return None
 
 
 def with_lines(request: RequestHead, lines: list[bytes]) -> RequestHead:
     """Return a copy of the head with a subset or a modified list of its header lines."""
-    head = request.again(request.method, request.target, request.authority, lines)
+    head = request.copy(request.method, request.target, request.authority, lines)
     head.marked = []
-    for place in request.marked:
-        line = request.lines[place]
-        if place < len(lines) and lines[place] == line:
-            head.marked.append(place)
+    for index in request.marked:
+        line = request.lines[index]
+        if index < len(lines) and lines[index] == line:
+            head.marked.append(index)
         elif line in lines:
             head.marked.append(lines.index(line))
     return head
@@ -274,12 +274,12 @@ def upstream_head(
 
 # Upper bounds on what a gateway adds to a forwarded request (forward token, ids, Host, Via) or to
 # its response (limits, CORS, ids), and on how much a route can lengthen a path.
-_MOST_ADDED, _FIELDS_ADDED, _LENGTHENED = 8_192, 16, 2_048
+_MAX_ADDED_BYTES, _MAX_ADDED_HEADERS, _MAX_ADDED_PATH_BYTES = 8_192, 16, 2_048
 _HOST_LINE: Final = b"X-Forwarded-Host: "
-_HOST_AT: Final = 2
+_HOST_LINE_INDEX: Final = 2
 """Index of the line in `ForwardedHeaders.lines` with the host that the client requested."""
-_MARK_FIELD: Final = b"x-smartgw-forward: "
-_ID_FIELD: Final = b"X-Request-Id: "
+_TOKEN_PREFIX: Final = b"x-smartgw-forward: "
+_REQUEST_ID_PREFIX: Final = b"X-Request-Id: "
 _LAST_LINES: Final = [
     b"X-RateLimit-Remaining: ",
     b"X-RateLimit-Reset: ",
@@ -291,7 +291,7 @@ _LAST_LINES: Final = [
 
 def forward_head(
     request: RequestHead,
-    mark: bytes,
+    token: bytes,
     forwarding: list[bytes],
     request_id: bytes,
     upgrade: bytes | None,
@@ -304,59 +304,59 @@ def forward_head(
     """
     lines = [
         b"%b %b HTTP/1.1\r\n%b%b\r\n%b%b"
-        % (request.method, request.target, _MARK_FIELD, mark, _ID_FIELD, request_id)
+        % (request.method, request.target, _TOKEN_PREFIX, token, _REQUEST_ID_PREFIX, request_id)
     ]
     lines += request.lines
-    told = forwarding[_HOST_AT]
-    if told != _HOST_LINE + request.authority:
-        lines.append(told)
+    host_line = forwarding[_HOST_LINE_INDEX]
+    if host_line != _HOST_LINE + request.authority:
+        lines.append(host_line)
     lines.append(forwarding[-1])
     add_framing(lines, request, upgrade)
     lines.append(b"\r\n")
     return b"\r\n".join(lines)
 
 
-def bounds_on_link(bounds: Bounds) -> Bounds:
+def bounds_for_peers(bounds: Bounds) -> Bounds:
     """Return the size limits for heads between gateways.
 
     They are larger than for clients and hosts, because a gateway adds headers (contract 4.2) and a
     route may lengthen the path.
     """
     return Bounds(
-        bounds.head + _MOST_ADDED,
-        bounds.fields + _FIELDS_ADDED,
+        bounds.head + _MAX_ADDED_BYTES,
+        bounds.fields + _MAX_ADDED_HEADERS,
         bounds.field_line,
-        bounds.target + _LENGTHENED,
+        bounds.target + _MAX_ADDED_PATH_BYTES,
     )
 
 
-def parse_forward(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead:
+def parse_forward(head: bytes, names: HeaderClassifier, bounds: Bounds) -> RequestHead:
     """Parse a request head from a peer gateway, like `parse_request`.
 
     The headers that `forward_head` put first are extracted separately. The result always has a
     forward token, which may be empty.
     """
-    first, _, fields = head.partition(b"\r\n")
-    mark = request_id = None
-    if fields.startswith(_MARK_FIELD):
-        mark, _, fields = fields.partition(b"\r\n")
-        if fields.startswith(_ID_FIELD):
-            request_id, _, fields = fields.partition(b"\r\n")
-    request = parse_parts(first, fields, names, bounds)
-    noted = request.noted = request.noted.copy()
-    if mark is None:
+    first, _, header_block = head.partition(b"\r\n")
+    token = request_id = None
+    if header_block.startswith(_TOKEN_PREFIX):
+        token, _, header_block = header_block.partition(b"\r\n")
+        if header_block.startswith(_REQUEST_ID_PREFIX):
+            request_id, _, header_block = header_block.partition(b"\r\n")
+    request = parse_parts(first, header_block, names, bounds)
+    noted = request.captured = request.captured.copy()
+    if token is None:
         noted.setdefault(FORWARD, b"")
         return request
     # A second token is joined to the first, which makes verification reject the request.
-    mark, other = mark[len(_MARK_FIELD) :], noted.get(FORWARD)
-    noted[FORWARD] = mark if other is None else b"%b, %b" % (mark, other)
+    token, other = token[len(_TOKEN_PREFIX) :], noted.get(FORWARD)
+    noted[FORWARD] = token if other is None else b"%b, %b" % (token, other)
     if request_id is not None:
-        noted[REQUEST_ID] = request_id[len(_ID_FIELD) :]
+        noted[REQUEST_ID] = request_id[len(_REQUEST_ID_PREFIX) :]
     return request
 
 
 def parse_peer_response(
-    head: bytes, names: FieldNames, bounds: Bounds, request_method: bytes
+    head: bytes, names: HeaderClassifier, bounds: Bounds, request_method: bytes
 ) -> ResponseHead:
     """Parse the response head of a peer gateway, like `parse_response`.
 
@@ -365,7 +365,7 @@ def parse_peer_response(
     """
     lines = head.rsplit(b"\r\n", len(_LAST_LINES))
     rest = lines.pop(0)
-    if len(head) <= bounds.field_line and _are_limits(lines):
+    if len(head) <= bounds.field_line and _are_rate_limit_lines(lines):
         response = parse_response(rest, names, bounds, request_method)
         if not response.nominated:
             response.lines += lines
@@ -373,11 +373,11 @@ def parse_peer_response(
     return parse_response(head, names, bounds, request_method)
 
 
-def _are_limits(lines: list[bytes]) -> bool:
+def _are_rate_limit_lines(lines: list[bytes]) -> bool:
     if len(lines) != len(_LAST_LINES):
         return False
-    for place, line in enumerate(lines):
-        if not line.startswith(_LAST_LINES[place]) or not is_line(line):
+    for index, line in enumerate(lines):
+        if not line.startswith(_LAST_LINES[index]) or not is_valid_line(line):
             return False
     return True
 
@@ -390,7 +390,7 @@ def add_framing(lines: list[bytes], request: RequestHead, upgrade: bytes | None)
         lines.append(b"Expect: 100-continue")
     if upgrade is not None:
         lines += [b"Connection: Upgrade", b"Upgrade: " + upgrade]
-    elif request.noted and wants_trailers(request):
+    elif request.captured and wants_trailers(request):
         lines += [b"TE: trailers", b"Connection: TE"]
 
 
@@ -403,8 +403,8 @@ def switch_head(head: ResponseHead, upgrade: bytes) -> bytes:
 
 def wants_trailers(request: RequestHead) -> bool:
     """Return whether the client accepts trailers (RFC 9110 6.5.1)."""
-    te = request.noted.get(TE)
-    return te is not None and b"trailers" in members(te.lower(), _MAX_CODINGS)
+    te = request.captured.get(TE)
+    return te is not None and b"trailers" in split_header_list(te.lower(), _MAX_CODINGS)
 
 
 def upgrade_to_try(request: RequestHead, allowed: frozenset[bytes]) -> bytes | None:
@@ -439,7 +439,7 @@ def websocket_accept(request: RequestHead) -> bytes | None:
             return None
     except ValueError:
         return None
-    return base64.b64encode(hashlib.sha1(keys[0] + _GUID, usedforsecurity=False).digest())
+    return base64.b64encode(hashlib.sha1(keys[0] + _WEBSOCKET_GUID, usedforsecurity=False).digest())
 
 
 def add_hsts(lines: list[bytes], seconds: int) -> None:
@@ -462,15 +462,15 @@ def without_wide_domain(
     cookie, *attributes = line.split(b";", _MAX_ATTRIBUTES + 1)
     wide = [part for part in attributes if _DOMAIN_ATTRIBUTE.match(part)]
     if len(wide) <= _MAX_DOMAINS:
-        wide = [part for part in wide if _wide_domain(part, base_domains, is_shared)]
+        wide = [part for part in wide if _is_wide_domain(part, base_domains, is_shared)]
     if not wide and len(attributes) <= _MAX_ATTRIBUTES:
         return line
-    kept = [part for part in attributes[:_MAX_ATTRIBUTES] if part not in wide]
+    remaining = [part for part in attributes[:_MAX_ATTRIBUTES] if part not in wide]
     # Preserve the line's type, which may mark it as never indexed (see http2_fields.py).
-    return type(line)(b";".join([cookie, *kept]))
+    return type(line)(b";".join([cookie, *remaining]))
 
 
-def _wide_domain(
+def _is_wide_domain(
     attribute: bytes, base_domains: Sequence[bytes], is_shared: Callable[[bytes], bool] | None
 ) -> bool:
     domain = attribute.partition(b"=")[2].strip(b' \t"').lower()

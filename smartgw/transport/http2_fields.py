@@ -13,7 +13,7 @@ from smartgw.transport.headers import add_framing, websocket_accept
 from smartgw_hosts.http.heads import (
     HTTP_2,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -21,7 +21,7 @@ from smartgw_hosts.http.heads import (
     parse_request,
     parse_response,
 )
-from smartgw_hosts.tunnel.fields import METHOD, SWITCHED
+from smartgw_hosts.tunnel.fields import METHOD_HEADER, SWITCHED_HEADER
 
 Fields = tuple[tuple[bytes, bytes], ...]
 
@@ -54,16 +54,16 @@ entries and slow down lookups.
 _new_tuple: Final = tuple.__new__
 """Creates a NamedTuple in half the time of its constructor."""
 
-_OF_CONNECTIONS: Final = frozenset(
+_CONNECTION_HEADERS: Final = frozenset(
     (b"connection", b"upgrade", b"keep-alive", b"proxy-connection", b"transfer-encoding")
 )
 """Headers that HTTP/2 messages must not have (RFC 9113 8.2.2)."""
 _COLON: Final = 0x3A
-_BODILESS: Final = frozenset((b"204", b"304"))
+_BODYLESS_STATUSES: Final = frozenset((b"204", b"304"))
 _STATUS: Final[dict[int, Any]] = {code: (b":status", b"%d" % code) for code in range(100, 600)}
 
 
-def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) -> RequestHead:
+def read_request(fields: Fields, done: bool, names: HeaderClassifier, bounds: Bounds) -> RequestHead:
     """Return the head of a request. A WebSocket request (RFC 8441) becomes an HTTP/1.1 upgrade.
 
     Args:
@@ -74,7 +74,7 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
     """
     method = target = b""
     authority = protocol = None
-    place = 0
+    index = 0
     for name, value in fields:
         if name == b":method":
             method = value
@@ -86,16 +86,16 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
             protocol = value
         elif name != b":scheme":
             break
-        place += 1
-    rest = fields[place:]
-    known = _sections.get(rest)
-    section = known or _read_section(rest)
-    host, text, lines, sized = section
+        index += 1
+    rest = fields[index:]
+    cached = _sections.get(rest)
+    section = cached or _read_section(rest)
+    host, text, lines, has_length = section
     authority = authority or host
     if authority is None or (host is not None and host.lower() != authority.lower()):
         raise MessageRefused(400, "Host differs from :authority, or both are missing")
     request = None
-    if known is not None and done and protocol is None:
+    if cached is not None and done and protocol is None:
         request = parse_repeated(
             method, target, host=authority, fields=text, names=names, bounds=bounds
         )
@@ -112,7 +112,7 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
                 key,
             )
             lines += 3
-        elif not (done or sized):
+        elif not (done or has_length):
             text += b"\r\nTransfer-Encoding: chunked"
             lines += 1
         # CONNECT has no path.
@@ -122,12 +122,12 @@ def read_request(fields: Fields, done: bool, names: FieldNames, bounds: Bounds) 
         if head.count(b"\r\n") != lines + 1:
             raise MessageRefused(400, "a header contains a line break")
         request = parse_request(head, names, bounds)
-        if known is None and done and len(text) <= _MAX_SECTION:
+        if cached is None and done and len(text) <= _MAX_SECTION:
             if len(_sections) >= _MAX_SECTIONS:
                 _sections.clear()
             _sections[rest] = section
     request.version = HTTP_2
-    request.lines = _marked(request.lines, rest)
+    request.lines = _mark_sensitive(request.lines, rest)
     return request
 
 
@@ -140,19 +140,19 @@ def _read_section(fields: Fields) -> Section:
     lines: list[bytes] = []
     cookies: list[bytes] = []
     host = None
-    sized = False
+    has_length = False
     for name, value in fields:
         if name == b"cookie":
             cookies.append(value)
         elif name == b"host":
             host = value
         else:
-            sized = sized or name == b"content-length"
+            has_length = has_length or name == b"content-length"
             lines.append(b"%b: %b" % (name, value))
     if cookies:
         # Browsers send each cookie separately, but HTTP/1 allows only one header (RFC 9113 8.2.3).
         lines.append(b"cookie: " + b"; ".join(cookies))
-    return host, b"\r\n".join(lines), len(lines), sized
+    return host, b"\r\n".join(lines), len(lines), has_length
 
 
 def request_fields(
@@ -181,16 +181,16 @@ def connect_fields(fields: OutgoingFields, protocol: bytes) -> OutgoingFields:
         rest = [field for field in fields[1:] if field[0] != b"sec-websocket-key"]
     else:
         rest = [field for field in fields[1:] if field[0] != b"content-length"]
-        rest.append((METHOD, fields[0][1]))
+        rest.append((METHOD_HEADER, fields[0][1]))
     return [(b":method", b"CONNECT"), (b":protocol", protocol), *rest]
 
 
-def switched(fields: Fields, request: RequestHead, protocol: bytes) -> Fields:
+def as_upgrade_response(fields: Fields, request: RequestHead, protocol: bytes) -> Fields:
     """Convert the response to `connect_fields` to HTTP/1.1, where 101 replaces the 2xx status."""
     if fields[0][1][:1] != b"2":
         return fields
     if protocol != b"websocket":
-        if (SWITCHED, b"1") not in fields:
+        if (SWITCHED_HEADER, b"1") not in fields:
             return fields
         return (
             (b":status", b"101"),
@@ -209,34 +209,34 @@ def switched(fields: Fields, request: RequestHead, protocol: bytes) -> Fields:
 
 
 def read_response(
-    fields: Fields, done: bool, names: FieldNames, bounds: Bounds, request_method: bytes
+    fields: Fields, done: bool, names: HeaderClassifier, bounds: Bounds, request_method: bytes
 ) -> ResponseHead:
     """Return the head of a host's response. `done`: there is no body.
 
     Raises MessageRefused, as `parse_response` does.
     """
-    status, sized = b"", False
+    status, has_length = b"", False
     lines = []
     for name, value in fields:
         if name == b":status":
             status = value
         else:
-            sized = sized or name == b"content-length"
+            has_length = has_length or name == b"content-length"
             lines.append(b"%b: %b" % (name, value))
-    if not sized and status[:1] > b"1":
+    if not has_length and status[:1] > b"1":
         if not done:
             lines.append(b"Transfer-Encoding: chunked")
-        elif request_method != b"HEAD" and status not in _BODILESS:
+        elif request_method != b"HEAD" and status not in _BODYLESS_STATUSES:
             lines.append(b"Content-Length: 0")
     head = b"\r\n".join([b"HTTP/1.1 " + status, *lines])
     if head.count(b"\r\n") != len(lines):
         raise MessageRefused(502, "a header contains a line break")
     response = parse_response(head, names, bounds, request_method)
-    response.lines = _marked(response.lines, fields)
+    response.lines = _mark_sensitive(response.lines, fields)
     return response
 
 
-def _marked(lines: list[bytes], fields: Fields) -> list[bytes]:
+def _mark_sensitive(lines: list[bytes], fields: Fields) -> list[bytes]:
     """Return the lines, marking those that arrived as never-indexed headers."""
     secret = [field[0] for field in cast("tuple[Any, ...]", fields) if type(field) is not tuple]
     if not secret:
@@ -270,7 +270,7 @@ def _pair(line: bytes) -> Any:
             return _new_tuple(NeverIndexedHeader, (unique, line[len(start) :]))
     name, _, value = line.partition(b":")
     name, value = name.lower(), value.strip(b" \t")
-    if name in _OF_CONNECTIONS:
+    if name in _CONNECTION_HEADERS:
         return None
     # For other headers, a marked tuple would cost more than skipping compression saves.
     if type(line) is _NeverIndexed:

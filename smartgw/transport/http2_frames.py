@@ -9,7 +9,7 @@ from typing import Final
 
 MAX_FRAMES: Final = 32
 """Maximum number of frames per connection in one event loop iteration."""
-FIRST_REQUESTS: Final = 2
+INITIAL_REQUESTS: Final = 2
 """Maximum number of requests among those frames. Each finished response earns one more.
 
 Without this limit, clients that sent 100 requests and read no response raised the p99 latency of
@@ -28,7 +28,7 @@ _END_HEADERS: Final = 4
 _PROTOCOL_ERROR: Final = 1
 _STREAM_CLOSED: Final = 5
 _MAX_OPEN: Final = 1_000
-_read: Final = Struct(">IBI").unpack_from
+_unpack_header: Final = Struct(">IBI").unpack_from
 """Unpacks a frame header into length and type, flags, and stream id."""
 
 
@@ -42,9 +42,9 @@ class ReceivedFrames:
     """
 
     __slots__ = (
-        "_begun",
+        "_partial_header",
         "_flags",
-        "_forgotten",
+        "_last_evicted",
         "_kind",
         "_last",
         "_left",
@@ -57,13 +57,13 @@ class ReceivedFrames:
     def __init__(self) -> None:
         self.error = 0
         self.incomplete = True
-        self.requests = FIRST_REQUESTS
-        self._begun = b""
+        self.requests = INITIAL_REQUESTS
+        self._partial_header = b""
         self._left = _PREFACE
         # The preface also counts as incomplete until a frame follows it.
         self._kind = _HEADERS
         self._flags = 0
-        self._last = self._forgotten = 0
+        self._last = self._last_evicted = 0
         self._open: dict[int, None] = {}
 
     def credit(self) -> None:
@@ -76,38 +76,38 @@ class ReceivedFrames:
 
         The caller passes the rest again in a later event loop iteration.
         """
-        before = len(self._begun)
-        if before:
-            data = self._begun + data
-        place, size = self._left, len(data)
+        carried_over = len(self._partial_header)
+        if carried_over:
+            data = self._partial_header + data
+        offset, size = self._left, len(data)
         kind, flags = self._kind, self._flags
-        most, requests = MAX_FRAMES, self.requests
+        frames_left, requests = MAX_FRAMES, self.requests
         word: int
         stream: int
-        while place + _FRAME_HEAD <= size and most:
-            if data[place + 3] == _HEADERS:
+        while offset + _FRAME_HEAD <= size and frames_left:
+            if data[offset + 3] == _HEADERS:
                 if not requests:
                     break
                 requests -= 1
-            most -= 1
-            word, flags, stream = _read(data, place)
+            frames_left -= 1
+            word, flags, stream = _unpack_header(data, offset)
             kind = word & 255
             if kind <= _RST_STREAM:
                 self._check(kind, flags, stream)
-            place += _FRAME_HEAD + (word >> 8)
+            offset += _FRAME_HEAD + (word >> 8)
         self._kind = kind
         self._flags = flags
-        self.requests = requests if requests > FIRST_REQUESTS else FIRST_REQUESTS
+        self.requests = requests if requests > INITIAL_REQUESTS else INITIAL_REQUESTS
         self.incomplete = (kind in (_HEADERS, _CONTINUATION) and not flags & _END_HEADERS) or (
-            place > size and kind != _DATA
+            offset > size and kind != _DATA
         )
-        if place + _FRAME_HEAD <= size:
-            self._begun = b""
+        if offset + _FRAME_HEAD <= size:
+            self._partial_header = b""
             self._left = 0
-            return place - before
-        self._begun = data[place:]
-        self._left = place - size if place > size else 0
-        return size - before
+            return offset - carried_over
+        self._partial_header = data[offset:]
+        self._left = offset - size if offset > size else 0
+        return size - carried_over
 
     def _check(self, kind: int, flags: int, stream: int) -> None:
         """Check a frame against the streams that the client has opened and closed.
@@ -124,10 +124,10 @@ class ReceivedFrames:
             if not flags & _END_STREAM:
                 still_open[stream] = None
                 if len(still_open) > _MAX_OPEN:
-                    self._forgotten = next(iter(still_open))
-                    del still_open[self._forgotten]
+                    self._last_evicted = next(iter(still_open))
+                    del still_open[self._last_evicted]
         elif stream in still_open:
             if kind == _RST_STREAM or flags & _END_STREAM:
                 del still_open[stream]
-        elif kind == _HEADERS and stream > self._forgotten:
+        elif kind == _HEADERS and stream > self._last_evicted:
             self.error = _STREAM_CLOSED  # 5.1, 5.1.1

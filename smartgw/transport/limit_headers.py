@@ -25,11 +25,11 @@ class LimitPolicy:
     """
 
     __slots__ = (
-        "described",
+        "policy_item",
         "limit",
         "limit_line",
         "name",
-        "named",
+        "item_prefix",
         "refills",
         "remaining",
         "reset",
@@ -50,8 +50,8 @@ class LimitPolicy:
         self.limit = limit
         self.seconds = seconds
         self.refills = refills
-        self.described = b'"%b";q=%d;w=%d' % (name.encode(), limit, seconds)
-        self.named = b'"%b";r=' % name.encode()
+        self.policy_item = b'"%b";q=%d;w=%d' % (name.encode(), limit, seconds)
+        self.item_prefix = b'"%b";r=' % name.encode()
         self.limit_line = b"%b-Limit: %d" % (prefix, limit) if prefix else b""
         self.remaining = prefix + b"-Remaining: "
         self.reset = prefix + b"-Reset: "
@@ -64,7 +64,7 @@ class LimitPolicy:
 _NO_BUDGETS: Final[list[LimitPolicy]] = []
 
 
-class LimitFields:
+class LimitHeaders:
     """The rate limit values for one response.
 
     Attributes:
@@ -88,20 +88,20 @@ class LimitFields:
         """Append the header lines."""
         window = self._window
         left, reset = window.left(self._used), _digits(self._seconds)
-        _add_own(lines, window, left, reset)
+        _add_policy_headers(lines, window, left, reset)
         # Each budget extends these two lines, and appends its own headers.
-        place = len(lines)
-        policies = b"RateLimit-Policy: " + window.described
-        members = b"RateLimit: %b%b;t=%b" % (window.named, left, reset)
+        index = len(lines)
+        policies = b"RateLimit-Policy: " + window.policy_item
+        items = b"RateLimit: %b%b;t=%b" % (window.item_prefix, left, reset)
         lines.append(policies)
-        lines.append(members)
+        lines.append(items)
         for number, budget in enumerate(self.budgets):
             left = budget.left(self.results[2 * number])
             reset = _digits(-(-self.results[2 * number + 1] // SECOND))
-            lines[place] = policies = b"%b, %b" % (policies, budget.described)
-            lines[place + 1] = members = b"%b, %b%b;t=%b" % (members, budget.named, left, reset)
+            lines[index] = policies = b"%b, %b" % (policies, budget.policy_item)
+            lines[index + 1] = items = b"%b, %b%b;t=%b" % (items, budget.item_prefix, left, reset)
             if budget.limit_line:
-                _add_own(lines, budget, left, reset)
+                _add_policy_headers(lines, budget, left, reset)
         if self.counts_tokens:
             self._add_token_headers(lines)
 
@@ -121,7 +121,7 @@ class LimitFields:
 
 
 def tightest(budgets: list[LimitPolicy], results: Sequence[int]) -> int:
-    """Return the index of the budget with the fewest units left. See `LimitFields.results`."""
+    """Return the index of the budget with the fewest units left. See `LimitHeaders.results`."""
     left = [budget.limit - results[2 * index] for index, budget in enumerate(budgets)]
     return left.index(min(left))
 
@@ -135,7 +135,7 @@ def _duration(seconds: int) -> bytes:
     return b"%dm%ds" % (minutes, seconds) if minutes else b"%ds" % seconds
 
 
-def _add_own(lines: list[bytes], policy: LimitPolicy, left: bytes, reset: bytes) -> None:
+def _add_policy_headers(lines: list[bytes], policy: LimitPolicy, left: bytes, reset: bytes) -> None:
     lines.append(policy.limit_line)
     lines.append(policy.remaining + left)
     lines.append(policy.reset + reset)

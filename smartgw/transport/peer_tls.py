@@ -9,19 +9,19 @@ import datetime
 import ssl
 from typing import cast
 
-from smartgw.transport.downstream.certificates import ServerTls, load
+from smartgw.transport.downstream.certificates import ServerTls, load_pem
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
-from smartgw.transport.downstream.tls_server import LinkHandshakes, TlsTransport
+from smartgw.transport.downstream.tls_server import PeerHandshakes, TlsTransport
 from smartgw_hosts.protocol.identity import Identity
 
 # RFC 5280 4.1.2.5: the dates of a certificate that never expires. Peers check only the key.
-_FIRST_DAY = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
+_NOT_BEFORE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 _GROUP = "prime256v1"
-_NO_LAST_DAY = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+_NOT_AFTER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 
 
-def receiving(identity: Identity, cluster: str) -> ssl.SSLContext:
+def peer_server_context(identity: Identity, cluster: str) -> ssl.SSLContext:
     """Return the TLS context for incoming peer connections: TLS 1.3 with this cluster's key."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -29,7 +29,7 @@ def receiving(identity: Identity, cluster: str) -> ssl.SSLContext:
     context.num_tickets = 0
     # Other groups can make a handshake 300 times as expensive, and anyone can start a handshake.
     context.set_ecdh_curve(_GROUP)
-    load(context, _pem(identity, cluster))
+    load_pem(context, _pem(identity, cluster))
     return context
 
 
@@ -47,8 +47,8 @@ def _pem(identity: Identity, cluster: str) -> bytes:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(_FIRST_DAY)
-        .not_valid_after(_NO_LAST_DAY)
+        .not_valid_before(_NOT_BEFORE)
+        .not_valid_after(_NOT_AFTER)
         .sign(key, None)
     )
     return certificate.public_bytes(serialization.Encoding.PEM) + key.private_bytes(
@@ -58,22 +58,22 @@ def _pem(identity: Identity, cluster: str) -> bytes:
     )
 
 
-class LinkServer:
+class PeerServer:
     """Accepts connections from peer gateways: TLS with the cluster's key, then HTTP/1.1."""
 
-    def __init__(self, listening: Listener, context: ssl.SSLContext) -> None:
+    def __init__(self, listener: Listener, context: ssl.SSLContext) -> None:
         context.sslobject_class = ServerTls
         self._context = context
-        self._listening = listening
-        self._handshakes = LinkHandshakes(listening)
+        self._listener = listener
+        self._handshakes = PeerHandshakes(listener)
 
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol of a new connection."""
-        return TlsTransport(self._handshakes, self._accept, self._speak, client=None)
+        return TlsTransport(self._handshakes, self._accept, self._create_protocol, client=None)
 
     def _accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
         return cast("ServerTls", self._context.wrap_bio(incoming, outgoing, server_side=True))
 
-    def _speak(self, tls: ServerTls) -> asyncio.Protocol:
+    def _create_protocol(self, tls: ServerTls) -> asyncio.Protocol:
         # Even on this listener, a request without a forward token counts as a client request.
-        return Http1Downstream(self._listening, b"https")
+        return Http1Downstream(self._listener, b"https")

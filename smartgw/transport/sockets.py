@@ -17,7 +17,7 @@ def reset_on_close(transport: BufferedWriter) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-_MOST_UNREAD = 4
+_MAX_READS = 4
 """Maximum number of 64 KiB reads."""
 
 # ioctl_tcp(7): SIOCOUTQ, the bytes that the other side has not acknowledged yet.
@@ -30,15 +30,15 @@ def unsent(transport: BufferedWriter) -> int:
     This includes the kernel's buffer. The transport's own count changes only after a third of that
     buffer is free, which can take minutes with a slow reader.
     """
-    waiting = transport.get_write_buffer_size()
-    if transport.is_closing() and not waiting:
+    buffered = transport.get_write_buffer_size()
+    if transport.is_closing() and not buffered:
         return 0
     sock = transport.get_extra_info("socket")
     try:
         queued = fcntl.ioctl(sock.fileno(), _SIOCOUTQ, b"\0\0\0\0")
     except OSError:
-        return waiting
-    return waiting + int.from_bytes(queued, sys.byteorder)
+        return buffered
+    return buffered + int.from_bytes(queued, sys.byteorder)
 
 
 def unread(fd: int) -> bytes:
@@ -48,7 +48,7 @@ def unread(fd: int) -> bytes:
     """
     parts: list[bytes] = []
     with contextlib.suppress(OSError):
-        while len(parts) < _MOST_UNREAD and (data := os.read(fd, 65_536)):
+        while len(parts) < _MAX_READS and (data := os.read(fd, 65_536)):
             parts.append(data)
     return b"".join(parts)
 
@@ -60,10 +60,10 @@ def has_unread(transport: BufferedWriter) -> bool:
     return bool(poll.poll(0))
 
 
-def unaccepted(listening: socket.socket) -> int:
+def accept_queue_length(sock: socket.socket) -> int:
     """Return the number of connections in the queue of a listening socket, 0 if it is unknown."""
     try:
-        info = listening.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 28)
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 28)
     except (OSError, AttributeError):
         return 0
     # For a listening socket, Linux reports it as `tcpi_unacked`.

@@ -28,7 +28,7 @@ class Expiring(Protocol):
         """Handle an expired deadline."""
 
 
-class Deadlines:
+class DeadlineChecker:
     """Checks the deadlines of all registered items.
 
     Attributes:
@@ -38,7 +38,7 @@ class Deadlines:
     def __init__(self, loop: asyncio.AbstractEventLoop, shortest: float) -> None:
         """`shortest` is the shortest deadline that will be set, in seconds."""
         self._loop = loop
-        self.answer = 2.0
+        self.probe_after = 2.0
         self.configure(shortest)
         self._slots: list[set[Expiring]] = [set() for _ in range(_SLOTS)]
         self._next = 0
@@ -47,11 +47,11 @@ class Deadlines:
     def configure(self, shortest: float) -> None:
         """Change the shortest deadline that will be set, in seconds."""
         # Sweeping twice within the shortest timeout ensures that no deadline is missed.
-        self._round = min(1.0, shortest / 2)
+        self._sweep_interval = min(1.0, shortest / 2)
 
     def start(self) -> None:
         """Start the sweeps on the running loop."""
-        self._timer = self._loop.call_later(self._round / _SLOTS, self._sweep)
+        self._timer = self._loop.call_later(self._sweep_interval / _SLOTS, self._sweep)
 
     def stop(self) -> None:
         """Stop the sweeps."""
@@ -63,9 +63,9 @@ class Deadlines:
         """Watch an item until `discard`."""
         self._slots[id(item) // 64 % _SLOTS].add(item)
 
-    def hasten(self, item: Expiring) -> None:
+    def schedule_if_near(self, item: Expiring) -> None:
         """Set a timer if the item's deadline is too close for the next sweep."""
-        if item.deadline < self._loop.time() + 2.2 * self._round:
+        if item.deadline < self._loop.time() + 2.2 * self._sweep_interval:
             self._loop.call_at(item.deadline, self._check, item)
 
     def discard(self, item: Expiring) -> None:
@@ -76,9 +76,9 @@ class Deadlines:
         return sum(map(len, self._slots))
 
     def _sweep(self) -> None:
-        self._timer = self._loop.call_later(self._round / _SLOTS, self._sweep)
+        self._timer = self._loop.call_later(self._sweep_interval / _SLOTS, self._sweep)
         self._next = (self._next + 1) % _SLOTS
-        horizon = self._loop.time() + self._round * 1.2
+        horizon = self._loop.time() + self._sweep_interval * 1.2
         for item in [item for item in self._slots[self._next] if item.deadline <= horizon]:
             self._loop.call_at(item.deadline, self._check, item)
 
@@ -107,11 +107,11 @@ class Timing:
     """The timeouts and the deadline checker that all exchanges share."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, watch: Deadlines, deadlines: Timeouts
+        self, loop: asyncio.AbstractEventLoop, checker: DeadlineChecker, timeouts: Timeouts
     ) -> None:
         self.loop = loop
-        self.watch = watch
-        self.deadlines = deadlines
+        self.checker = checker
+        self.timeouts = timeouts
 
 
 class TimedDownstream(Downstream):
@@ -141,7 +141,7 @@ class TimedDownstream(Downstream):
         """Return the number of written bytes that the client has not acknowledged."""
 
     @abstractmethod
-    def is_choked(self) -> bool:
+    def is_write_blocked(self) -> bool:
         """Return whether writing is blocked because the client is not reading the response."""
 
     @abstractmethod
@@ -156,78 +156,78 @@ class TimedDownstream(Downstream):
         else:
             self._unsent = 0
             now = self._timing.loop.time()
-            body = now + self._timing.deadlines.request_body
-            self.deadline = min(body, self._answer_due(exchange, now))
+            body = now + self._timing.timeouts.request_body
+            self.deadline = min(body, self._response_deadline(exchange, now))
 
-    def await_answer(self, exchange: Exchange) -> None:
+    def await_response(self, exchange: Exchange) -> None:
         """Set the deadline for the response head, because the request is complete."""
         if not exchange.status:
-            self.deadline = self._answer_due(exchange, self._timing.loop.time())
+            self.deadline = self._response_deadline(exchange, self._timing.loop.time())
 
-    def _answer_due(self, exchange: Exchange, now: float) -> float:
+    def _response_deadline(self, exchange: Exchange, now: float) -> float:
         """Return the response header deadline after part of the body has arrived (contract 5.1).
 
         A read keeps its original deadline. A write gets a new deadline with each part, so that a
         long upload can finish.
         """
         if exchange.request.method not in SAFE_METHODS:
-            exchange.until = now + exchange.patience
-        return exchange.until
+            exchange.response_deadline = now + exchange.timeout
+        return exchange.response_deadline
 
     def await_head(self) -> None:
         exchange = self.exchange
         if exchange is not None and not exchange.status:
-            self.deadline = exchange.until
+            self.deadline = exchange.response_deadline
             if not exchange.request_done:
-                body = self._timing.loop.time() + self._timing.deadlines.request_body
+                body = self._timing.loop.time() + self._timing.timeouts.request_body
                 self.deadline = min(self.deadline, body)
-            self._timing.watch.hasten(self)
+            self._timing.checker.schedule_if_near(self)
 
     def await_progress(self, *, written: bool) -> None:
         """Set the deadline for the next part of the response, after a part was written or read."""
         if written:
             self._unsent = 0  # the buffer has grown, so the previous measurement is obsolete
-        self.deadline = self._timing.loop.time() + self._gap(self.exchange)
+        self.deadline = self._timing.loop.time() + self._idle_timeout(self.exchange)
 
-    def _gap(self, exchange: Exchange | None) -> float:
+    def _idle_timeout(self, exchange: Exchange | None) -> float:
         """Return the idle timeout within a response (contract 3.11)."""
-        if exchange is not None and exchange.gap:
-            return exchange.gap
-        return self._timing.deadlines.response_body
+        if exchange is not None and exchange.idle_timeout:
+            return exchange.idle_timeout
+        return self._timing.timeouts.response_body
 
     def expire(self, now: float) -> None:
         """Handle an expired deadline. The state of the exchange determines which
         timeout applies.
         """
-        handler, deadlines = self._handler, self._timing.deadlines
+        handler, timeouts = self._handler, self._timing.timeouts
         exchange = self.exchange
-        if self._moves(exchange):
+        if self._made_progress(exchange):
             # The other side is still reading, though slowly.
-            self.deadline = now + self._gap(exchange)
+            self.deadline = now + self._idle_timeout(exchange)
             return
-        self.deadline = now + deadlines.linger
-        if exchange is None or exchange.over:
+        self.deadline = now + timeouts.linger
+        if exchange is None or exchange.ended:
             self.expired()
             return
         exchange.request.keep_alive = False
         if (
             not (exchange.request_done or self.paused or exchange.status)
-            and deadlines.request_body <= exchange.patience
-            and (exchange.until > now or exchange.request.method not in SAFE_METHODS)
+            and timeouts.request_body <= exchange.timeout
+            and (exchange.response_deadline > now or exchange.request.method not in SAFE_METHODS)
         ):
             detail = "timed out while reading the request body"
-            handler.run(exchange, handler.give_up, Reason.REQUEST_TIMEOUT, detail)
+            handler.run(exchange, handler.fail, Reason.REQUEST_TIMEOUT, detail)
         else:
-            handler.run(exchange, handler.timed_out, self.is_choked())
+            handler.run(exchange, handler.timed_out, self.is_write_blocked())
 
-    def _moves(self, exchange: Exchange | None) -> bool:
+    def _made_progress(self, exchange: Exchange | None) -> bool:
         """Return whether the client, or the host during an upload, has read since the
         last check.
         """
-        before, left = self._unsent, 0
+        previous, unsent_now = self._unsent, 0
         if exchange is None or exchange.status:
-            left = self.unsent()
+            unsent_now = self.unsent()
         elif not exchange.request_done and exchange.request.method not in SAFE_METHODS:
-            left = 0 if exchange.upstream is None else exchange.upstream.unsent()
-        self._unsent = left
-        return left > 0 and (not before or left < before)
+            unsent_now = 0 if exchange.upstream is None else exchange.upstream.unsent()
+        self._unsent = unsent_now
+        return unsent_now > 0 and (not previous or unsent_now < previous)

@@ -13,23 +13,23 @@ from typing import Any, Final, cast
 
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 
-_RECORD: Final = 16_384
+_MAX_RECORD_BYTES: Final = 16_384
 """Maximum size of a TLS record. A MemoryBIO never shrinks."""
 _SHORT_RECORD: Final = b"\x17\x03\x03\x00"
 """Start of a record with less than 256 bytes (RFC 8446 5.2)."""
 # Limits on short records without application data. Each may be a KeyUpdate, which costs a hundred
 # times as much as data of the same size.
-_MOST_SILENT: Final = 16
-_SLICE: Final = 1_024
-_UNSEARCHED: Final = 2_048
+_MAX_EMPTY_RECORDS: Final = 16
+_SMALL_BATCH_BYTES: Final = 1_024
+_MAX_UNSEARCHED_BYTES: Final = 2_048
 """Reads up to this size are not searched for short records, because they can hold only a few and
 searching 1.4 KB takes 4,000 instructions.
 """
-_FIRST_PARTS: Final = 32
+_INITIAL_SMALL_READS: Final = 32
 """The number of times that a connection's large reads are decrypted one record at a time. A
 flooding connection is closed within that many, before the rest of its data is decrypted.
 """
-_SECONDS: Final = 0.000_5
+_DECRYPT_BUDGET_SECONDS: Final = 0.000_5
 """Seconds of decryption after which the rest of a read waits for the next event loop iteration.
 Small records and key updates cost up to a hundred times as much as other data.
 """
@@ -39,16 +39,16 @@ class TlsLayer(asyncio.Protocol):
     """Acts as the protocol of a socket, and as the transport of the protocol above TLS."""
 
     __slots__ = (
-        "_above",
+        "_app_protocol",
         "_ended",
         "_flush_queue",
         "_half_open",
         "_incoming",
         "_loop",
         "_outgoing",
-        "_parts",
+        "_small_reads_left",
         "_paused",
-        "_shut",
+        "_write_closed",
         "_tls",
         "_unread",
         "transport",
@@ -59,12 +59,12 @@ class TlsLayer(asyncio.Protocol):
     def __init__(self, loop: asyncio.AbstractEventLoop, flush_queue: FlushQueue) -> None:
         self._loop = loop
         self._flush_queue = flush_queue
-        self._above: asyncio.Protocol | None = None
+        self._app_protocol: asyncio.Protocol | None = None
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = None
-        self._ended = self._half_open = self._shut = self._paused = False
-        self._parts = _FIRST_PARTS
+        self._ended = self._half_open = self._write_closed = self._paused = False
+        self._small_reads_left = _INITIAL_SMALL_READS
         self._unread: memoryview | None = None
 
     # ---- the socket's side ----
@@ -73,45 +73,45 @@ class TlsLayer(asyncio.Protocol):
         self.transport = BufferedWriter(cast("asyncio.Transport", transport), self._flush_queue)
 
     def data_received(self, data: bytes) -> None:
-        if self._above is None:
-            self._shake_hands(data)
+        if self._app_protocol is None:
+            self._handshake(data)
             return
-        if len(data) > 2 * _RECORD and self._parts > 0:
-            self._put_off(data[_RECORD:])
-            data = data[:_RECORD]
+        if len(data) > 2 * _MAX_RECORD_BYTES and self._small_reads_left > 0:
+            self._defer(data[_MAX_RECORD_BYTES:])
+            data = data[:_MAX_RECORD_BYTES]
         self._decrypt(data)
 
     @abstractmethod
-    def _shake_hands(self, data: bytes) -> None:
+    def _handshake(self, data: bytes) -> None:
         """Process handshake data. Call `_begin` when the handshake is complete."""
 
-    def _begin(self, above: asyncio.Protocol, rest: bytes) -> None:
+    def _begin(self, app_protocol: asyncio.Protocol, rest: bytes) -> None:
         """Start the protocol above TLS. `rest` holds the bytes that OpenSSL has not
         received yet.
         """
-        self._above = above
-        above.connection_made(cast("asyncio.BaseTransport", self))
+        self._app_protocol = app_protocol
+        app_protocol.connection_made(cast("asyncio.BaseTransport", self))
         self._decrypt(rest)
 
-    def _put_off(self, rest: bytes) -> None:
+    def _defer(self, rest: bytes) -> None:
         """Defer data to `_decrypt_deferred`, ahead of any data that is already deferred."""
         if self._unread is None:
             self.transport.pause_reading()
-            self._loop.call_soon(self._read_on)
+            self._loop.call_soon(self._decrypt_deferred)
         else:
             rest += self._unread
         self._unread = memoryview(rest)
 
-    def _read_on(self) -> None:
+    def _decrypt_deferred(self) -> None:
         """Decrypt the next part of a large read. Reading resumes after the last part."""
         unread = self._unread
         if unread is None or self._paused or self.transport.is_closing():
             return
-        self._parts -= 1
-        size = _RECORD if self._parts > 0 else len(unread)
+        self._small_reads_left -= 1
+        size = _MAX_RECORD_BYTES if self._small_reads_left > 0 else len(unread)
         if len(unread) > size:
             self._unread = unread[size:]
-            self._loop.call_soon(self._read_on)
+            self._loop.call_soon(self._decrypt_deferred)
         else:
             self._unread = None
             self.transport.resume_reading()
@@ -124,31 +124,31 @@ class TlsLayer(asyncio.Protocol):
     def _decrypt(self, data: bytes) -> None:
         if self._ended:
             return  # data after close_notify is ignored (RFC 8446 6.1)
-        size = at_once(data)
+        size = batch_size(data)
         if len(data) <= size:
             self._incoming.write(data)
             parts = self._records()
         else:
             parts = []
-            until = time.perf_counter() + _SECONDS
+            deadline = time.perf_counter() + _DECRYPT_BUDGET_SECONDS
             for start in range(0, len(data), size):
-                if start and time.perf_counter() > until:
-                    self._put_off(data[start:])
+                if start and time.perf_counter() > deadline:
+                    self._defer(data[start:])
                     break
-                some = data[start : start + size]
-                self._incoming.write(some)
-                found = self._records()
-                parts += found
+                batch = data[start : start + size]
+                self._incoming.write(batch)
+                records = self._records()
+                parts += records
                 # Count only if `batch_size` found many, because counting is as slow as decrypting.
-                if size == _SLICE and some.count(_SHORT_RECORD) > len(found) + _MOST_SILENT:
+                if size == _SMALL_BATCH_BYTES and batch.count(_SHORT_RECORD) > len(records) + _MAX_EMPTY_RECORDS:
                     self.transport.abort()
                     return
         if self._outgoing.pending:
             self._respond()
-        above = self._above
-        if parts and above is not None:
-            above.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
-        if self._ended and not self._half_open and not self._tell_end():
+        app_protocol = self._app_protocol
+        if parts and app_protocol is not None:
+            app_protocol.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
+        if self._ended and not self._half_open and not self._report_eof():
             self.close()
 
     def _respond(self) -> None:
@@ -162,7 +162,7 @@ class TlsLayer(asyncio.Protocol):
         parts: list[bytes] = []
         try:
             while not self._ended and incoming.pending:
-                part = tls.read(_RECORD)  # reads a whole record, so nothing remains buffered
+                part = tls.read(_MAX_RECORD_BYTES)  # reads a whole record, so nothing remains buffered
                 if part:
                     parts.append(part)
                 else:
@@ -185,28 +185,28 @@ class TlsLayer(asyncio.Protocol):
         if self._ended:
             return self._half_open
         self._ended = True
-        return self._tell_end()
+        return self._report_eof()
 
-    def _tell_end(self) -> bool:
+    def _report_eof(self) -> bool:
         """Report EOF to the protocol above. Return whether that protocol still has data to send."""
-        above = self._above
-        self._half_open = above is not None and bool(above.eof_received())
+        app_protocol = self._app_protocol
+        self._half_open = app_protocol is not None and bool(app_protocol.eof_received())
         return self._half_open
 
     def connection_lost(self, exc: Exception | None) -> None:
         # TLS state takes tens of KiB, so free it without waiting for the garbage collector.
         self._tls = self._unread = None
-        above, self._above = self._above, None
-        if above is not None:
-            above.connection_lost(exc)
+        app_protocol, self._app_protocol = self._app_protocol, None
+        if app_protocol is not None:
+            app_protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        if self._above is not None:
-            self._above.pause_writing()
+        if self._app_protocol is not None:
+            self._app_protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        if self._above is not None:
-            self._above.resume_writing()
+        if self._app_protocol is not None:
+            self._app_protocol.resume_writing()
 
     def _flush(self) -> None:
         data = self._outgoing.read()
@@ -216,19 +216,19 @@ class TlsLayer(asyncio.Protocol):
     # ---- the protocol's side: an asyncio.Transport ----
 
     def write(self, data: bytes) -> None:
-        if self._shut or self.transport.is_closing():
+        if self._write_closed or self.transport.is_closing():
             return
         tls, outgoing = self._tls, self._outgoing
         assert tls is not None
         try:
-            if len(data) <= _RECORD:
+            if len(data) <= _MAX_RECORD_BYTES:
                 tls.write(data)
                 self._send(outgoing.read())
                 return
             records = []
             view = memoryview(data)
-            for start in range(0, len(data), _RECORD):
-                tls.write(view[start : start + _RECORD])
+            for start in range(0, len(data), _MAX_RECORD_BYTES):
+                tls.write(view[start : start + _MAX_RECORD_BYTES])
                 records.append(outgoing.read())
             self.transport.write(b"".join(records))
         except ssl.SSLError:
@@ -244,8 +244,8 @@ class TlsLayer(asyncio.Protocol):
     def write_eof(self) -> None:
         """Send close_notify. Data from the other side is still read."""
         tls = self._tls
-        if tls is not None and not self._shut and not self.transport.is_closing():
-            self._shut = True
+        if tls is not None and not self._write_closed and not self.transport.is_closing():
+            self._write_closed = True
             with contextlib.suppress(
                 ssl.SSLError
             ):  # raised instead of waiting for the other side's close_notify
@@ -261,7 +261,7 @@ class TlsLayer(asyncio.Protocol):
         self.transport.abort()
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        self._above = cast("asyncio.Protocol", protocol)
+        self._app_protocol = cast("asyncio.Protocol", protocol)
 
     def is_closing(self) -> bool:
         return self.transport.is_closing()
@@ -275,7 +275,7 @@ class TlsLayer(asyncio.Protocol):
         if self._unread is None:
             self.transport.resume_reading()
         elif paused:
-            self._loop.call_soon(self._read_on)
+            self._loop.call_soon(self._decrypt_deferred)
 
     def get_write_buffer_size(self) -> int:
         return self.transport.get_write_buffer_size()
@@ -286,8 +286,8 @@ class TlsLayer(asyncio.Protocol):
         return self.transport.get_extra_info(name, default)
 
 
-def at_once(data: bytes) -> int:
+def batch_size(data: bytes) -> int:
     """Return how many bytes OpenSSL may process before their result is checked."""
-    if len(data) <= _UNSEARCHED or data.count(_SHORT_RECORD) <= _MOST_SILENT:
-        return 2 * _RECORD
-    return _SLICE
+    if len(data) <= _MAX_UNSEARCHED_BYTES or data.count(_SHORT_RECORD) <= _MAX_EMPTY_RECORDS:
+        return 2 * _MAX_RECORD_BYTES
+    return _SMALL_BATCH_BYTES

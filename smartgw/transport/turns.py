@@ -12,19 +12,19 @@ from smartgw_hosts.http.chunked import ChunkedBody
 
 MAX_REQUESTS = 16
 """Maximum number of pipelined requests in an event loop iteration."""
-_TRUSTED, _MAX_DEBT = 2, 32
+_SLOW_LANE_DEBT, _MAX_DEBT = 2, 32
 """The debt, in unproductive steps, at which an address moves to the slow lane, and its maximum."""
 _CREDIT = 3
 """The number of unproductive steps that one useful result cancels."""
-_SLICE, _REST = 0.0001, 0.002
+_SLOW_WORK_SECONDS, _SLOW_PAUSE_SECONDS = 0.0001, 0.002
 """Seconds of work in the slow lane, and seconds of pause after that work."""
-_MAX_HOLDERS = 10_000
+_MAX_CLIENTS = 10_000
 
 
 class _Waiting(Protocol):
     """A connection with expensive work to do."""
 
-    def go_on(self) -> None:
+    def run_step(self) -> None:
         """Do the next step of the work."""
 
 
@@ -32,7 +32,7 @@ _Lane = dict[str, dict[_Waiting, None]]
 """The waiting connections by address, in scheduling order."""
 
 
-class TurnQueue:
+class FairScheduler:
     """Schedules connections with expensive work, one per event loop iteration.
 
     Client addresses are served round-robin, so an address with many connections does not delay the
@@ -46,88 +46,88 @@ class TurnQueue:
     ) -> None:
         self._loop = loop
         self._clock = clock
-        self._scheduled = self._resting = self._was_slow = False
+        self._scheduled = self._slow_lane_paused = self._was_slow = False
         self._fast: _Lane = {}
         self._slow: _Lane = {}
         self._debts: dict[str, int] = {}
-        self._slice = 0.0
+        self._slow_work_seconds = 0.0
 
-    def add(self, holder: str, connection: _Waiting) -> None:
+    def add(self, client_key: str, connection: _Waiting) -> None:
         """Schedule one call of `connection.run_step`. `client_key` identifies the address."""
-        self._lane(holder).setdefault(holder, {})[connection] = None
+        self._lane(client_key).setdefault(client_key, {})[connection] = None
         self._schedule()
 
-    def discard(self, holder: str, connection: _Waiting) -> None:
+    def discard(self, client_key: str, connection: _Waiting) -> None:
         """Remove a connection. Unknown connections are ignored."""
-        lane = self._lane(holder)
-        group = lane.get(holder)
+        lane = self._lane(client_key)
+        group = lane.get(client_key)
         if group is not None and connection in group:
             del group[connection]
             if not group:
-                del lane[holder]
+                del lane[client_key]
 
-    def credit(self, holder: str) -> None:
+    def credit(self, client_key: str) -> None:
         """Record that work for an address had a useful result, such as a handshake or a request."""
-        self._set_debt(holder, self._debts.get(holder, 0) - _CREDIT)
+        self._set_debt(client_key, self._debts.get(client_key, 0) - _CREDIT)
         self._schedule()
 
-    def _set_debt(self, holder: str, debt: int) -> None:
-        before = self._lane(holder)
+    def _set_debt(self, client_key: str, debt: int) -> None:
+        old_lane = self._lane(client_key)
         if debt > 0:
-            self._debts[holder] = min(debt, _MAX_DEBT)
+            self._debts[client_key] = min(debt, _MAX_DEBT)
         else:
-            self._debts.pop(holder, None)
-        after = self._lane(holder)
-        if after is not before and holder in before:
-            after[holder] = before.pop(holder)
+            self._debts.pop(client_key, None)
+        new_lane = self._lane(client_key)
+        if new_lane is not old_lane and client_key in old_lane:
+            new_lane[client_key] = old_lane.pop(client_key)
 
-    def _lane(self, holder: str) -> _Lane:
-        return self._fast if self._debts.get(holder, 0) < _TRUSTED else self._slow
+    def _lane(self, client_key: str) -> _Lane:
+        return self._fast if self._debts.get(client_key, 0) < _SLOW_LANE_DEBT else self._slow
 
-    def _due(self) -> _Lane:
-        if not self._slow or self._resting or (self._was_slow and self._fast):
+    def _next_lane(self) -> _Lane:
+        if not self._slow or self._slow_lane_paused or (self._was_slow and self._fast):
             return self._fast
         return self._slow
 
     def _schedule(self) -> None:
-        if self._due() and not self._scheduled:
+        if self._next_lane() and not self._scheduled:
             self._scheduled = True
-            self._loop.call_soon(self._next)
+            self._loop.call_soon(self._run_next)
 
-    def _next(self) -> None:
+    def _run_next(self) -> None:
         self._scheduled = False
-        lane = self._due()
+        lane = self._next_lane()
         if not lane:
             return
         self._was_slow = lane is self._slow
-        holder = next(iter(lane))
-        group = lane.pop(holder)
+        client_key = next(iter(lane))
+        group = lane.pop(client_key)
         connection = next(iter(group))
         del group[connection]
         if group:
             # Move this address behind all others.
-            lane[holder] = group
-        self._set_debt(holder, self._debts.get(holder, 0) + 1)
-        if len(self._debts) > _MAX_HOLDERS:
+            lane[client_key] = group
+        self._set_debt(client_key, self._debts.get(client_key, 0) + 1)
+        if len(self._debts) > _MAX_CLIENTS:
             self._set_debt(next(iter(self._debts)), 0)
-        begun = self._clock()
+        started = self._clock()
         try:
-            connection.go_on()
+            connection.run_step()
         finally:
             if self._was_slow:
-                self._slice += self._clock() - begun
-            if self._slice >= _SLICE:
-                self._slice = 0.0
-                self._resting = True
-                self._loop.call_later(_REST, self._wake)
+                self._slow_work_seconds += self._clock() - started
+            if self._slow_work_seconds >= _SLOW_WORK_SECONDS:
+                self._slow_work_seconds = 0.0
+                self._slow_lane_paused = True
+                self._loop.call_later(_SLOW_PAUSE_SECONDS, self._wake)
             self._schedule()
 
     def _wake(self) -> None:
-        self._resting = False
+        self._slow_lane_paused = False
         self._schedule()
 
 
-def feed(body: ChunkedBody, data: bytes, start: int) -> tuple[bytes, int, bytes]:
+def feed_chunks(body: ChunkedBody, data: bytes, start: int) -> tuple[bytes, int, bytes]:
     """Decode a chunked body from `start`. Stop early if the data has very many chunks.
 
     Returns:
@@ -137,7 +137,7 @@ def feed(body: ChunkedBody, data: bytes, start: int) -> tuple[bytes, int, bytes]
     Raises:
         MessageRefused: as `ChunkedBody.feed` does.
     """
-    payload, end = body.feed_some(data, start)
+    payload, end = body.feed_batch(data, start)
     if body.done or end == len(data):
         return payload, end, b""
     return payload, len(data), data[end:]

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from smartgw.transport.exchange import UpgradedConnection
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.websocket import GOING_AWAY, FrameTracker
 
-_STEPS = 512
+_MAX_PARSE_STEPS = 512
 """Maximum number of frame headers and payloads to parse in one event loop iteration."""
 
 
@@ -68,73 +68,73 @@ class RelayEnd(asyncio.Protocol):
         self.relay.close()
 
     def pause_writing(self) -> None:
-        self.other.hold(True)
+        self.other.set_paused(True)
 
     def resume_writing(self) -> None:
-        self.other.hold(False)
+        self.other.set_paused(False)
         self.relay.touch()
 
-    def hold(self, held: bool) -> None:
+    def set_paused(self, paused: bool) -> None:
         """Pause or resume reading from this side."""
         if self.transport.is_closing():
             return
-        if held:
+        if paused:
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
 
 
-class WebSocketUp(RelayEnd):
+class WebSocketUpstreamEnd(RelayEnd):
     """The app's side of a WebSocket. It can insert a close frame between two of the app's frames.
 
     An app may send 100,000 tiny frames at once. Each event loop iteration processes a few of them,
     and reading pauses meanwhile.
     """
 
-    __slots__ = ("_frames", "_held", "_late", "_leaving")
+    __slots__ = ("_frames", "_paused", "_unparsed", "_closing")
 
     def __init__(self, relay: "Relay", on_lost: Callable[[], None]) -> None:
         super().__init__(relay, on_lost)
         self._frames = FrameTracker()
-        self._held = False
-        self._late = b""  # already forwarded, but not yet parsed
-        self._leaving = False
+        self._paused = False
+        self._unparsed = b""  # already forwarded, but not yet parsed
+        self._closing = False
 
     def data_received(self, data: bytes) -> None:
         self.relay.touch()
-        if self._leaving and not self._late:
-            self._leave(data)
+        if self._closing and not self._unparsed:
+            self._close_at_boundary(data)
         else:
             self.other.send(data)
-            self._follow(self._late + data)
+            self._track_frames(self._unparsed + data)
 
-    def hold(self, held: bool) -> None:
-        self._held = held
-        super().hold(held or bool(self._late))
+    def set_paused(self, paused: bool) -> None:
+        self._paused = paused
+        super().set_paused(paused or bool(self._unparsed))
 
-    def _follow(self, data: bytes) -> None:
-        before, self._late = self._late, data[self._frames.feed(data, _STEPS) :]
-        if self._late:
-            self.relay.soon(self._follow_on)
-        if bool(before) != bool(self._late):
-            self.hold(self._held)
+    def _track_frames(self, data: bytes) -> None:
+        previous, self._unparsed = self._unparsed, data[self._frames.feed(data, _MAX_PARSE_STEPS) :]
+        if self._unparsed:
+            self.relay.call_soon(self._track_deferred)
+        if bool(previous) != bool(self._unparsed):
+            self.set_paused(self._paused)
 
-    def _follow_on(self) -> None:
-        self._follow(self._late)
-        if self._leaving and not self._late:
-            self._leave(b"")
+    def _track_deferred(self) -> None:
+        self._track_frames(self._unparsed)
+        if self._closing and not self._unparsed:
+            self._close_at_boundary(b"")
 
     def go_away(self) -> None:
         """Send the client a close frame (1001) after the app's current frame.
 
         The client's close frame is passed to the app. Later data from the app is dropped.
         """
-        if not self._leaving:
-            self._leaving = True
-            if not self._late:
-                self._leave(b"")
+        if not self._closing:
+            self._closing = True
+            if not self._unparsed:
+                self._close_at_boundary(b"")
 
-    def _leave(self, data: bytes) -> None:
+    def _close_at_boundary(self, data: bytes) -> None:
         if end := self._frames.feed_frame(data):
             self.other.send(data[:end])
         # The app may already have sent a close frame, and nothing may follow that.
@@ -152,7 +152,7 @@ class Relay(UpgradedConnection):
     """
 
     __slots__ = (
-        "_deadlines",
+        "_checker",
         "_idle",
         "_loop",
         "_on_closed",
@@ -165,7 +165,7 @@ class Relay(UpgradedConnection):
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        checker: DeadlineChecker,
         idle: float,
         on_lost: tuple[Callable[[], None], Callable[[], None]],
         on_closed: Callable[["Relay"], None],
@@ -179,12 +179,12 @@ class Relay(UpgradedConnection):
             on_lost: callbacks for when the client's and the host's connection close.
         """
         self._loop = loop
-        self._deadlines = deadlines
+        self._checker = checker
         self._idle = idle
         self._on_closed: Callable[[Relay], None] | None = on_closed
         self.on_released: Callable[[], None] | None = None
         self.down = RelayEnd(self, on_lost[0])
-        self.up = WebSocketUp(self, on_lost[1]) if websocket else RelayEnd(self, on_lost[1])
+        self.up = WebSocketUpstreamEnd(self, on_lost[1]) if websocket else RelayEnd(self, on_lost[1])
         self.down.other = self.up
         self.up.other = self.down
         self.deadline = loop.time() + idle
@@ -198,11 +198,11 @@ class Relay(UpgradedConnection):
         """Start relaying between two transports."""
         self.down.transport = cast("asyncio.Transport", down)
         self.up.transport = cast("asyncio.Transport", up)
-        self._deadlines.add(self)
+        self._checker.add(self)
 
-    def soon(self, work: Callable[[], None]) -> None:
+    def call_soon(self, callback: Callable[[], None]) -> None:
         """Call `callback` in the next event loop iteration."""
-        self._loop.call_soon(work)
+        self._loop.call_soon(callback)
 
     def touch(self) -> None:
         """Extend the deadline, because data was received."""
@@ -210,7 +210,7 @@ class Relay(UpgradedConnection):
 
     def go_away(self) -> None:
         """Close a WebSocket gracefully. Other protocols have no known graceful close."""
-        if isinstance(self.up, WebSocketUp):
+        if isinstance(self.up, WebSocketUpstreamEnd):
             self.up.go_away()
 
     def close(self) -> None:
@@ -222,7 +222,7 @@ class Relay(UpgradedConnection):
             if not end.lost:
                 end.transport.close()
         if self.down.lost and self.up.lost:
-            self._deadlines.discard(self)
+            self._checker.discard(self)
             on_released = self.on_released
             self.on_released = None
             if on_released is not None:

@@ -9,7 +9,7 @@ GOING_AWAY = b"\x88\x02\x03\xe9"
 """A close frame with status 1001, unmasked as a server's frames are (RFC 6455 7.4.1)."""
 
 _CLOSE = 8
-_LONGEST_HEAD = 14
+_MAX_HEADER_BYTES = 14
 
 
 class FrameTracker:
@@ -32,38 +32,38 @@ class FrameTracker:
         """Whether the last processed byte ends a frame."""
         return not self._left and not self._head
 
-    def feed(self, data: bytes, most: int = sys.maxsize) -> int:
+    def feed(self, data: bytes, max_steps: int = sys.maxsize) -> int:
         """Process at most `max_steps` frame headers and payloads. Return the bytes consumed."""
-        size, place = len(data), 0
-        while place < size and most:
-            place = self._advance(data, place)
-            most -= 1
-        return place
+        size, offset = len(data), 0
+        while offset < size and max_steps:
+            offset = self._advance(data, offset)
+            max_steps -= 1
+        return offset
 
     def feed_frame(self, data: bytes) -> int:
         """Process the rest of the current frame. Return the number of processed bytes."""
-        size, place = len(data), 0
-        while place < size and not self.at_boundary:
-            place = self._advance(data, place)
-        return place
+        size, offset = len(data), 0
+        while offset < size and not self.at_boundary:
+            offset = self._advance(data, offset)
+        return offset
 
-    def _advance(self, data: bytes, place: int) -> int:
+    def _advance(self, data: bytes, offset: int) -> int:
         """Process the rest of a payload or a head. Return the index after it."""
         if self._left:
-            step = min(self._left, len(data) - place)
+            step = min(self._left, len(data) - offset)
             self._left -= step
-            return place + step
-        known = len(self._head)
-        head = self._head + data[place : place + _LONGEST_HEAD - known]
+            return offset + step
+        buffered = len(self._head)
+        head = self._head + data[offset : offset + _MAX_HEADER_BYTES - buffered]
         size = _head_size(head)
         if len(head) < size:
             self._head = head
-            return place + len(head) - known
+            return offset + len(head) - buffered
         self._head = b""
-        self._left = _payload(head)
+        self._left = _payload_length(head)
         if head[0] & 0x0F == _CLOSE:
             self.closing = True
-        return place + size - known
+        return offset + size - buffered
 
 
 def _head_size(head: bytes) -> int:
@@ -74,7 +74,7 @@ def _head_size(head: bytes) -> int:
     return 2 + extended + (4 if head[1] & 0x80 else 0)
 
 
-def _payload(head: bytes) -> int:
+def _payload_length(head: bytes) -> int:
     length = head[1] & 0x7F
     if length == 126:
         return int.from_bytes(head[2:4], "big")

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from importlib.metadata import version
 from pathlib import Path
 
-from smartgw.commands.demo.children import Died, ProcessGuard
+from smartgw.commands.demo.children import ChildFailed, ProcessGuard
 from tests.bench import callers, dns_report, dns_stage, history, measure, plot, report
 from tests.bench.cases import (
     CALLED,
@@ -388,7 +388,7 @@ def main(argv: Sequence[str]) -> int:
             os.sched_setaffinity(0, {run.cores.load})
             load_before = os.getloadavg()[0]
             run.all()
-    except (Missing, Died, LoadFailed) as error:
+    except (Missing, ChildFailed, LoadFailed) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     finally:

@@ -32,7 +32,7 @@ from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
 from smartgw.proxy.worker.topics import Handlers
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.downstream.http1_server import Http1Downstream
-from smartgw.transport.exchange import Exchange, no_request
+from smartgw.transport.exchange import Exchange, placeholder_request
 from tests.bench import measure, proc
 from tests.bench.cases import CASES
 from tests.bench.measure import Pace, Turn
@@ -97,7 +97,7 @@ async def _in_memory() -> float:
         client = Http1Downstream(traffic.listeners.server, b"http", "192.0.2.1")
         exchanges = []
         for number in range(_APPS):
-            exchange = Exchange(client, no_request(), 0.0, 30.0)
+            exchange = Exchange(client, placeholder_request(), 0.0, 30.0)
             exchange.vhost = VirtualHost(f"app-{look}-{number}", ())
             exchanges.append(exchange)
         start = time.process_time()

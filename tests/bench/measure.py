@@ -89,7 +89,7 @@ def _open(stack: contextlib.ExitStack, running: Running, first: int, count: int)
     for number in range(first, first + count):
         source = f"127.0.0.{1 + number // _PER_ADDRESS}"
         asker = stack.enter_context(Asker(running.port, HOSTNAME, source))
-        asker.ask()
+        asker.check_liveness()
         if not asker.take():
             raise LoadFailed("no answer on a new connection")
     time.sleep(_SETTLE)
@@ -104,7 +104,7 @@ def warm(turn: Turn) -> None:
         askers = [stack.enter_context(Asker(port, hostname)) for _ in range(count)]
         for _ in range(_WARM_ROUNDS):
             for asker in askers:
-                asker.ask()
+                asker.check_liveness()
             for asker in askers:
                 asker.take()
 

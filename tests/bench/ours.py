@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from smartgw.base.os.scratch import write_private
-from smartgw.cli.client import ApiEndpoint, ask, done
+from smartgw.cli.client import ApiEndpoint, send_api_request, response_body
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import owner
 from tests.bench.cases import APP, BASE_DOMAIN, RULED, Case
@@ -75,15 +75,15 @@ def put_rules(site: Site) -> None:
     gateway = ApiEndpoint(f"127.0.0.1:{site.internal_port}")
     for app, case in RULED.items():
         path = f"/api/v3/apps/{app}"
-        done(ask(gateway, "PUT", path, {}), (200, 201))
+        response_body(send_api_request(gateway, "PUT", path, {}), (200, 201))
         if app in RULES:
-            done(ask(gateway, "PUT", f"{path}/rules", RULES[app]), (200, 201))
-            wait_until(partial(_has_rules, gateway, case), what=f"the rules of {app}")
+            response_body(send_api_request(gateway, "PUT", f"{path}/rules", RULES[app]), (200, 201))
+            wait_until(partial(_has_rules, gateway, case), description=f"the rules of {app}")
 
 
 def _has_rules(gateway: ApiEndpoint, case: Case) -> bool:
     question = f"/api/v3/explain?host={case.hostname}&path={case.path}"
-    steps = [told["step"] for told in done(ask(gateway, "GET", question))["steps"]]
+    steps = [told["step"] for told in response_body(send_api_request(gateway, "GET", question))["steps"]]
     return "route" in steps or "plugins" in steps
 
 

@@ -23,7 +23,7 @@ import uvloop
 
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.bus.client import NatsClient
 from smartgw_hosts.http.chunked import chunk, last_chunk
 from smartgw_hosts.protocol.challenge import PATH, ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
@@ -171,7 +171,7 @@ class Crowd:
     """Many hosts with individual keys, announced once at the rate they are verified."""
 
     def __init__(
-        self, plan: CrowdPlan, bus: Bus, responders: dict[str, ChallengeResponder]
+        self, plan: CrowdPlan, bus: NatsClient, responders: dict[str, ChallengeResponder]
     ) -> None:
         self._plan = plan
         self._bus = bus
@@ -255,13 +255,13 @@ async def serve(plan: Mapping[str, Any], ready: Callable[[], None]) -> None:
                 identity=keyfile.load(Path(host.key_file)),
                 address=host.address,
                 apps=host.apps,
-                bus_servers=bus_servers,
+                nats_servers=bus_servers,
             )
             responders[f"{host.cluster} {host.host_id}"] = agent.responder
             await stack.enter_async_context(agent)
         if plan["crowds"]:
             up = asyncio.Event()
-            bus = Bus(bus_servers, name="crowd", on_state=lambda connected: up.set())
+            bus = NatsClient(bus_servers, name="crowd", on_state=lambda connected: up.set())
             await bus.start()
             stack.push_async_callback(bus.stop)
             await up.wait()

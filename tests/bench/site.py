@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from smartgw.base.os.scratch import write_private
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from tests.bench.cases import BASE_DOMAIN, HOSTNAME
 
 
@@ -46,6 +46,6 @@ class Launch:
 def write_certificate(folder: Path) -> Path:
     """Return a new file with a certificate for HOSTNAME, and its key."""
     now, path = time.time(), folder / "site.pem"
-    chain, key = new_authority("bench", BASE_DOMAIN, now).sign([HOSTNAME], now)
+    chain, key = new_local_ca("bench", BASE_DOMAIN, now).sign([HOSTNAME], now)
     write_private(path, (chain + key).decode())
     return path

@@ -8,23 +8,23 @@ from typing import Any
 from tests.support.gateway import Gateway
 
 
-def register(gateway: Gateway, app: str, **members: Any) -> None:
+def register(gateway: Gateway, app: str, **fields: Any) -> None:
     """Create or replace an app."""
-    status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", members)
+    status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", fields)
     assert status in (200, 201), body
 
 
-def make_key(gateway: Gateway, *apps: str, **members: Any) -> tuple[str, str]:
+def make_key(gateway: Gateway, *apps: str, **fields: Any) -> tuple[str, str]:
     """Create an API key and return its ID and text."""
-    status, body = gateway.internal("/api/v3/keys", "POST", {"apps": apps, **members})
+    status, body = gateway.internal("/api/v3/keys", "POST", {"apps": apps, **fields})
     assert status == 201, body
-    made = json.loads(body)
-    return made["id"], made["key"]
+    created = json.loads(body)
+    return created["id"], created["key"]
 
 
 def change_key(gateway: Gateway, method: str, path: str, body: object = None) -> dict[str, Any]:
     """Rotate, change or revoke a key."""
-    status, answer = gateway.internal(f"/api/v3/keys/{path}", method, body)
-    assert status in (200, 204), answer
-    changed: dict[str, Any] = json.loads(answer) if answer else {}
+    status, response_body = gateway.internal(f"/api/v3/keys/{path}", method, body)
+    assert status in (200, 204), response_body
+    changed: dict[str, Any] = json.loads(response_body) if response_body else {}
     return changed

@@ -7,14 +7,14 @@ from tests.support.gateway import Gateway, wait_until
 
 def reason(gateway: Gateway, hostname: str) -> str:
     """Return the reason a request is rejected, or "" if it is served."""
-    answer = gateway.ask(hostname, "/", "GET", "Accept: application/json")
-    return "" if answer.status == 200 else str(json.loads(answer.body)["error"]["reason"])
+    response = gateway.request(hostname, "/", "GET", "Accept: application/json")
+    return "" if response.status == 200 else str(json.loads(response.body)["error"]["reason"])
 
 
-def wait_reason(gateways: list[Gateway], hostname: str, wanted: str) -> None:
+def wait_reason(gateways: list[Gateway], hostname: str, expected: str) -> None:
     """Wait until all gateways return this reason for a hostname."""
     for gateway in gateways:
         wait_until(
-            lambda gateway=gateway: reason(gateway, hostname) == wanted,  # type: ignore[misc]
-            what=f"{hostname}: {wanted or 'served'}",
+            lambda gateway=gateway: reason(gateway, hostname) == expected,  # type: ignore[misc]
+            description=f"{hostname}: {expected or 'served'}",
         )

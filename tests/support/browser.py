@@ -77,8 +77,8 @@ class Chromium(Browser):
             tabs = f"http://127.0.0.1:{self.port}/json"
             async with session.put(f"{tabs}/new?{url}") as response:
                 tab = await response.json()
-            async with session.ws_connect(tab["webSocketDebuggerUrl"], max_msg_size=0) as link:
-                yield Page(link)
+            async with session.ws_connect(tab["webSocketDebuggerUrl"], max_msg_size=0) as websocket:
+                yield Page(websocket)
 
 
 KEYS = {"Enter": (13, "\r"), "Tab": (9, ""), "Escape": (27, "")}
@@ -88,9 +88,9 @@ KEYS = {"Enter": (13, "\r"), "Tab": (9, ""), "Escape": (27, "")}
 class Page:
     """A browser tab. Expressions are evaluated in the page."""
 
-    def __init__(self, link: ClientWebSocketResponse) -> None:
-        self._link = link
-        self._numbers = itertools.count(1)
+    def __init__(self, websocket: ClientWebSocketResponse) -> None:
+        self._websocket = websocket
+        self._command_ids = itertools.count(1)
         self._entries: list[dict[str, Any]] = []
 
     async def errors(self) -> list[str]:
@@ -101,13 +101,13 @@ class Page:
 
     async def command(self, method: str, **parameters: Any) -> dict[str, Any]:
         """Send a DevTools command and return its result. Raises RuntimeError on failure."""
-        number = next(self._numbers)
-        await self._link.send_json({"id": number, "method": method, "params": parameters})
+        command_id = next(self._command_ids)
+        await self._websocket.send_json({"id": command_id, "method": method, "params": parameters})
         while True:
-            message = await self._link.receive_json(timeout=PATIENCE)
+            message = await self._websocket.receive_json(timeout=PATIENCE)
             if message.get("method") == "Log.entryAdded":
                 self._entries.append(message["params"]["entry"])
-            if message.get("id") != number:
+            if message.get("id") != command_id:
                 continue  # an event
             if "error" in message:
                 raise RuntimeError(f"{method}: {message['error']}")
@@ -118,9 +118,9 @@ class Page:
         """Press keys in order (Chromium only). Each is a character or a name from `KEYS`."""
         for key in keys:
             code, text = KEYS.get(key, (0, key))
-            facts = {"key": key, "windowsVirtualKeyCode": code}
-            await self.command("Input.dispatchKeyEvent", type="keyDown", text=text, **facts)
-            await self.command("Input.dispatchKeyEvent", type="keyUp", **facts)
+            key_event = {"key": key, "windowsVirtualKeyCode": code}
+            await self.command("Input.dispatchKeyEvent", type="keyDown", text=text, **key_event)
+            await self.command("Input.dispatchKeyEvent", type="keyUp", **key_event)
 
     async def evaluate(self, expression: str) -> Any:
         """Evaluate a JavaScript expression. Raises RuntimeError if it throws."""
@@ -131,14 +131,14 @@ class Page:
             raise RuntimeError(f"{expression}: {result['exceptionDetails']}")
         return result["result"].get("value")
 
-    async def until(self, expression: str, within: float = PATIENCE) -> Any:
+    async def wait_for(self, expression: str, timeout: float = PATIENCE) -> Any:
         """Wait for an expression to be truthy and return it. Raises TimeoutError otherwise."""
-        end = time.monotonic() + within
+        deadline = time.monotonic() + timeout
         while True:
             with contextlib.suppress(RuntimeError):
                 if value := await self.evaluate(expression):
                     return value
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 text = await self.evaluate("document.documentElement.innerText")
                 raise TimeoutError(f"timed out waiting for: {expression}\n{text}")
             await asyncio.sleep(0.05)
@@ -172,23 +172,23 @@ class Firefox(Browser):
         (self.profile / "user.js").write_text("".join(lines))
 
     def command(self) -> list[str]:
-        where = ("--profile", str(self.profile), "--remote-debugging-port", "0")
-        return [self.binary, "--headless", "--no-remote", *where]
+        profile_flags = ("--profile", str(self.profile), "--remote-debugging-port", "0")
+        return [self.binary, "--headless", "--no-remote", *profile_flags]
 
     def ready(self) -> bool:
         with contextlib.suppress(FileNotFoundError, ValueError):
-            told = json.loads((self.profile / "WebDriverBiDiServer.json").read_text())
-            self.port = int(told["ws_port"])
+            server_info = json.loads((self.profile / "WebDriverBiDiServer.json").read_text())
+            self.port = int(server_info["ws_port"])
             return True
         return False
 
     @contextlib.asynccontextmanager
     async def page(self, url: str) -> AsyncIterator[Page]:
-        where = f"ws://127.0.0.1:{self.port}/session"
-        async with ClientSession() as session, session.ws_connect(where, max_msg_size=0) as link:
-            page = FirefoxPage(link)
-            wanted = {"alwaysMatch": {"acceptInsecureCerts": True}}
-            await page.command("session.new", capabilities=wanted)
+        profile_flags = f"ws://127.0.0.1:{self.port}/session"
+        async with ClientSession() as session, session.ws_connect(profile_flags, max_msg_size=0) as websocket:
+            page = FirefoxPage(websocket)
+            capabilities = {"alwaysMatch": {"acceptInsecureCerts": True}}
+            await page.command("session.new", capabilities=capabilities)
             tree = await page.command("browsingContext.getTree")
             page.tab = tree["contexts"][0]["context"]
             await page.command("browsingContext.navigate", context=page.tab, url=url, wait="none")
@@ -205,12 +205,12 @@ class FirefoxPage(Page):
     tab: str
 
     async def evaluate(self, expression: str) -> Any:
-        found = await self.command(
+        evaluation = await self.command(
             "script.evaluate",
             expression=expression,
             target={"context": self.tab},
             awaitPromise=True,
         )
-        if found["type"] != "success":
-            raise RuntimeError(f"{expression}: {found['exceptionDetails']}")
-        return found["result"].get("value")
+        if evaluation["type"] != "success":
+            raise RuntimeError(f"{expression}: {evaluation['exceptionDetails']}")
+        return evaluation["result"].get("value")

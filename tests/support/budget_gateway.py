@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Self
 
-from smartgw.commands.demo.model import MODELS, answer
+from smartgw.commands.demo.model import MODELS, respond
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Host, wait_until
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import Nats
 from tests.support.upstreams import Connection, Request, Script, each
 
@@ -23,25 +23,25 @@ def model(connection: Connection, request: Request) -> None:
         connection.reply(json.dumps(MODELS).encode(), "200 OK", "Content-Type: application/json")
         return
     operation = request.raw_target.decode().partition("?")[0].removeprefix("/v1/")
-    made = answer(operation, json.loads(request.body or b"{}"))
-    if len(made.parts) == 1:
-        connection.reply(made.parts[0], f"{made.status} OK", f"Content-Type: {made.media_type}")
+    model_response = respond(operation, json.loads(request.body or b"{}"))
+    if len(model_response.parts) == 1:
+        connection.reply(model_response.parts[0], f"{model_response.status} OK", f"Content-Type: {model_response.media_type}")
         return
-    stream(connection, made.parts)
+    stream(connection, model_response.parts)
 
 
-def stream(connection: Connection, events: Iterable[bytes], *, whole: bool = True) -> None:
+def stream(connection: Connection, events: Iterable[bytes], *, complete: bool = True) -> None:
     """Send events as chunks, one write per event."""
     connection.send(
         b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
     )
     for event in events:
         connection.send(b"%x\r\n%b\r\n" % (len(event), event))
-    if whole:
+    if complete:
         connection.send(b"0\r\n\r\n")
 
 
-class Metered:
+class BudgetGateway:
     """A gateway with shared state and a readable access log."""
 
     def __init__(self, folder: Path, changes: Config | None = None) -> None:
@@ -67,67 +67,67 @@ class Metered:
 
     def put(self, app: str, **record: Any) -> None:
         """Write an app's record and wait until the gateway has applied it."""
-        mark = self.cluster.new_app("mark")
-        members = {**record, "hostnames": [f"{mark}.example"]}
-        status, body = self.gateway.internal(f"/api/v3/apps/{app}", "PUT", members)
+        marker = self.cluster.new_app("mark")
+        app_fields = {**record, "hostnames": [f"{marker}.example"]}
+        status, body = self.gateway.internal(f"/api/v3/apps/{app}", "PUT", app_fields)
         assert status in (200, 201), body
-        path = f"/api/v3/explain?host={mark}.example"
+        path = f"/api/v3/explain?host={marker}.example"
 
-        def follows() -> bool:
+        def is_applied() -> bool:
             return bool(json.loads(self.gateway.internal(path)[1])["app_id"] == app)
 
-        wait_until(follows, what="the record to be applied")
+        wait_until(is_applied, description="the record to be applied")
 
     def call(
-        self, host: Host, body: object, path: str = CHAT, *fields: str, method: str = "POST"
-    ) -> Answer:
+        self, host: Host, body: object, path: str = CHAT, *headers: str, method: str = "POST"
+    ) -> RawResponse:
         """Send a model call. `body` is bytes or a value to encode as JSON."""
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
-        return self.gateway.ask(host.hostname, path, method, *fields, body=data)
+        return self.gateway.request(host.hostname, path, method, *headers, body=data)
 
-    def logged(self, *answers: Answer) -> list[dict[str, Any]]:
+    def log_entries_for(self, *responses: RawResponse) -> list[dict[str, Any]]:
         """Wait for the access log entries of these responses and return them."""
-        ids = [each.one("x-request-id") for each in answers]
-        found: dict[str, dict[str, Any]] = {}
+        ids = [response.header("x-request-id") for response in responses]
+        entries_by_id: dict[str, dict[str, Any]] = {}
 
-        def written() -> bool:
+        def is_logged() -> bool:
             lines = map(json.loads, self.log.read_text().splitlines())
-            found.update({line["request_id"]: line for line in lines})
-            return all(name in found for name in ids)
+            entries_by_id.update({line["request_id"]: line for line in lines})
+            return all(name in entries_by_id for name in ids)
 
-        wait_until(written, what="the access log")
-        return [found[name] for name in ids]
+        wait_until(is_logged, description="the access log")
+        return [entries_by_id[name] for name in ids]
 
     def entries(self, app: str, count: int) -> list[dict[str, Any]]:
         """Wait for `count` access log entries of an app and return them."""
         found: list[dict[str, Any]] = []
 
-        def written() -> bool:
+        def is_logged() -> bool:
             lines = map(json.loads, self.log.read_text().splitlines())
             found[:] = [line for line in lines if line["app_id"] == app]
             return len(found) >= count
 
-        wait_until(written, what="the access log")
+        wait_until(is_logged, description="the access log")
         return found
 
-    def left(self, host: Host, name: str = "caller-units") -> int:
+    def remaining(self, host: Host, name: str = "caller-units") -> int:
         """Return the remaining budget as reported by `smartgw explain`."""
         query = f"host={host.hostname}&method=POST&path={CHAT}&client=127.0.0.1"
         found = json.loads(self.gateway.internal(f"/api/v3/explain?{query}")[1])
         budgets = {budget["name"]: budget["remaining"] for budget in found["cost"]["budgets"]}
         return int(budgets[name])
 
-    def begin(self, host: Host, body: object, client: Downstream) -> None:
+    def start_call(self, host: Host, body: object, client: Downstream) -> None:
         """Send a call on the given connection without reading the response."""
         data = json.dumps(body).encode()
         head = f"POST {CHAT} HTTP/1.1\r\nHost: {host.app}.{BASE_DOMAIN}\r\n"
         client.send(head.encode(), b"Content-Length: %d\r\n\r\n" % len(data), data)
 
 
-def left_of(told: Answer, name: str) -> int:
+def remaining_budget(response: RawResponse, name: str) -> int:
     """Return the remaining budget from a response's RateLimit header."""
-    for each_one in told.one("ratelimit").split(", "):
-        named, rest, _ = each_one.split(";")
-        if named == f'"{name}"':
+    for item in response.header("ratelimit").split(", "):
+        item_name, rest, _ = item.split(";")
+        if item_name == f'"{name}"':
             return int(rest.removeprefix("r="))
-    raise AssertionError(f"no {name} in {told.one('ratelimit')}")
+    raise AssertionError(f"no {name} in {response.header('ratelimit')}")

@@ -6,14 +6,14 @@ from typing import Any
 from tests.support.gateway import Config, identity_of, seed_file
 
 
-def listed(cluster_id: str, number: int, **members: Any) -> dict[str, Any]:
+def cluster_list_entry(cluster_id: str, number: int, **fields: Any) -> dict[str, Any]:
     key = identity_of(cluster_id).public_key.text
     return {
         "id": cluster_id,
         "gateways": [f"http://10.0.0.{number}:80"],
         "keys": [key],
         "state": "active",
-    } | members
+    } | fields
 
 
 def config(folder: Path, cluster_id: str, **peers: Any) -> Config:

@@ -7,19 +7,19 @@ import threading
 from tests.support.gateway import Gateway, Host
 
 
-def at_once(gateways: list[Gateway], host: Host, caller: str, callers: int, each: int) -> list[int]:
+def send_concurrently(gateways: list[Gateway], host: Host, caller: str, callers: int, requests_each: int) -> list[int]:
     """Send requests from concurrent clients, one connection each, and return the statuses."""
-    found: list[int] = []
+    statuses: list[int] = []
     lock = threading.Lock()
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{caller}\r\n\r\n".encode()
 
     def run(gateway: Gateway) -> None:
         with gateway.downstream() as client:
-            for _ in range(each):
+            for _ in range(requests_each):
                 client.send(request)
-                status = client.answer().status
+                status = client.read_response().status
                 with lock:
-                    found.append(status)
+                    statuses.append(status)
 
     threads = [
         threading.Thread(target=run, args=(gateways[n % len(gateways)],)) for n in range(callers)
@@ -28,4 +28,4 @@ def at_once(gateways: list[Gateway], host: Host, caller: str, callers: int, each
         thread.start()
     for thread in threads:
         thread.join()
-    return found
+    return statuses

@@ -14,21 +14,21 @@ ROLLBACKS = "/api/v3/rollbacks?wait=60"
 
 
 @contextmanager
-def sharing(folder: Path, *settings: Config, nats: Nats | None = None) -> Iterator[list[Gateway]]:
+def gateways_with_shared_state(folder: Path, *settings: Config, nats: Nats | None = None) -> Iterator[list[Gateway]]:
     """Start gateways `gw-0`, `gw-1` and so on, each with folders for its state and plugins."""
     server = nats or Nats(jetstream=True).start()
     cluster = Cluster(nats=server, enrolled=1)
     try:
-        made = [Gateway(cluster, own(folder, f"gw-{n}", one)) for n, one in enumerate(settings)]
-        cluster.start(*made)
-        wait_until(lambda: all(len(reported(one)) == len(made) for one in made), what="reports")
-        yield made
+        gateways = [Gateway(cluster, with_own_folders(folder, f"gw-{n}", overrides)) for n, overrides in enumerate(settings)]
+        cluster.start(*gateways)
+        wait_until(lambda: all(len(gateway_reports(overrides)) == len(gateways) for overrides in gateways), description="reports")
+        yield gateways
     finally:
         cluster.stop()
         server.stop()
 
 
-def own(folder: Path, name: str, settings: Config) -> Config:
+def with_own_folders(folder: Path, name: str, settings: Config) -> Config:
     """Return settings for a gateway whose files are in `folder / name`."""
     (folder / name / "plugins").mkdir(parents=True)
     state: Any = settings.get("state", {})
@@ -45,10 +45,10 @@ def own(folder: Path, name: str, settings: Config) -> Config:
 
 def call(gateway: Gateway, method: str, path: str, body: object = None, status: int = 200) -> Any:
     """Call the API, assert the status, and return the response body or its error."""
-    found, text = gateway.internal(path, method, body)
-    assert found == status, text
-    answer = json.loads(text or "{}")
-    return answer.get("error", answer)
+    actual_status, text = gateway.internal(path, method, body)
+    assert actual_status == status, text
+    document = json.loads(text or "{}")
+    return document.get("error", document)
 
 
 def apply(gateway: Gateway, status: int = 200, **change: object) -> Any:
@@ -56,17 +56,17 @@ def apply(gateway: Gateway, status: int = 200, **change: object) -> Any:
     return call(gateway, "POST", CHANGES, change, status)
 
 
-def reported(gateway: Gateway) -> dict[str, Any]:
+def gateway_reports(gateway: Gateway) -> dict[str, Any]:
     """Return the reports that a gateway has received, by gateway ID."""
-    return {one["gateway"]: one for one in call(gateway, "GET", "/api/v3/gateways")["gateways"]}
+    return {overrides["gateway"]: overrides for overrides in call(gateway, "GET", "/api/v3/gateways")["gateways"]}
 
 
-def saying(text: object, *before: object) -> dict[str, Any]:
+def respond_with(text: object, *plugins: object) -> dict[str, Any]:
     """Return rules that run some plugins and then respond with a fixed text."""
-    return {"plugins": [*before, {"respond": {"status": 200, "body": str(text)}}]}
+    return {"plugins": [*plugins, {"respond": {"status": 200, "body": str(text)}}]}
 
 
-def said(gateway: Gateway, app: str) -> str:
+def fetch_text(gateway: Gateway, app: str) -> str:
     """Return the text that an app responds with, or the status of an error."""
-    answer = gateway.ask(f"{app}.{BASE_DOMAIN}")
-    return answer.body.decode().strip() if answer.status == 200 else str(answer.status)
+    document = gateway.request(f"{app}.{BASE_DOMAIN}")
+    return document.body.decode().strip() if document.status == 200 else str(document.status)

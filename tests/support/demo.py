@@ -28,25 +28,25 @@ class Demo:
                 return self
         raise AssertionError(f"no READY: {''.join(self.lines)}\n{self.process.errors}")
 
-    def facts(self) -> dict[str, Any]:
-        facts: dict[str, Any] = json.loads((self.folder / "demo.json").read_bytes())
-        return facts
+    def manifest(self) -> dict[str, Any]:
+        manifest: dict[str, Any] = json.loads((self.folder / "demo.json").read_bytes())
+        return manifest
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *of: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.process.kill()
         self.process.communicate()
         self._logs.close()
 
 
-def pids(facts: dict[str, Any]) -> list[int]:
-    found: list[int] = []
-    for cluster in facts["clusters"]:
-        of = cluster["pids"]
-        found += [*of["gateway"], of["nats"], of["valkey"], *of["hosts"].values()]
-    return found
+def pids(manifest: dict[str, Any]) -> list[int]:
+    all_pids: list[int] = []
+    for cluster in manifest["clusters"]:
+        exc_info = cluster["pids"]
+        all_pids += [*exc_info["gateway"], exc_info["nats"], exc_info["valkey"], *exc_info["hosts"].values()]
+    return all_pids
 
 
 def is_open(address: str) -> bool:
@@ -58,45 +58,45 @@ def is_open(address: str) -> bool:
     return True
 
 
-def left_by(facts: dict[str, Any]) -> list[str]:
+def leaked_resources(manifest: dict[str, Any]) -> list[str]:
     """Return the processes and ports that a stopped demo has leaked."""
-    addresses = [c[key] for c in facts["clusters"] for key in ("http", "internal", "nats")]
+    addresses = [c[key] for c in manifest["clusters"] for key in ("http", "internal", "nats")]
     deadline = time.monotonic() + PATIENCE
     while True:
-        left = [f"process {pid}: {command(pid)}" for pid in pids(facts) if alive(pid)]
-        left += [f"port {address}" for address in addresses if is_open(address)]
-        if not left or time.monotonic() > deadline:
-            return left
+        leaked = [f"process {pid}: {command(pid)}" for pid in pids(manifest) if alive(pid)]
+        leaked += [f"port {address}" for address in addresses if is_open(address)]
+        if not leaked or time.monotonic() > deadline:
+            return leaked
         time.sleep(0.02)
 
 
-def ask(
-    facts: dict[str, Any],
+def demo_request(
+    manifest: dict[str, Any],
     path: str,
     method: str = "GET",
     *,
     app: str = "shop",
     body: bytes = b"",
-    by: int = 0,
+    cluster_index: int = 0,
 ) -> tuple[int, bytes]:
     """Send a request to an app through the given cluster, and return the status and body."""
-    status, content, _ = ask_fully(facts, path, method, app=app, body=body, by=by)
+    status, content, _ = demo_request_with_headers(manifest, path, method, app=app, body=body, cluster_index=cluster_index)
     return status, content
 
 
-def ask_fully(
-    facts: dict[str, Any],
+def demo_request_with_headers(
+    manifest: dict[str, Any],
     path: str,
     method: str = "GET",
     *,
     app: str = "shop",
     body: bytes = b"",
-    by: int = 0,
+    cluster_index: int = 0,
 ) -> tuple[int, bytes, http.client.HTTPMessage]:
     """Send a request to an app and return the status, body and headers."""
-    connection = http.client.HTTPConnection(facts["clusters"][by]["http"], timeout=PATIENCE)
+    connection = http.client.HTTPConnection(manifest["clusters"][cluster_index]["http"], timeout=PATIENCE)
     try:
-        headers = {"Host": f"{app}.{facts['base_domain']}"}
+        headers = {"Host": f"{app}.{manifest['base_domain']}"}
         connection.request(method, path, body=body or None, headers=headers)
         response = connection.getresponse()
         return response.status, response.read(), response.headers

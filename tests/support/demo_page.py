@@ -37,19 +37,19 @@ class DemoHost(Server):
         return self.gateway.state(self.host_id) == "healthy"
 
 
-async def use(page: Page, host: DemoHost) -> None:
+async def exercise_demo_page(page: Page, host: DemoHost) -> None:
     """Exercise every feature of the demo page."""
-    facts = await page.until("document.querySelector('dl')?.innerText")
-    assert host.host_id in facts
-    assert "127.0.0.1" in facts
-    assert await page.until("document.getElementById('sse-state').textContent == 'connected'")
-    assert await page.until("document.querySelectorAll('#sse li').length >= 2")
-    assert await page.until("document.getElementById('ws-state').textContent == 'connected'")
+    details = await page.wait_for("document.querySelector('dl')?.innerText")
+    assert host.host_id in details
+    assert "127.0.0.1" in details
+    assert await page.wait_for("document.getElementById('sse-state').textContent == 'connected'")
+    assert await page.wait_for("document.querySelectorAll('#sse li').length >= 2")
+    assert await page.wait_for("document.getElementById('ws-state').textContent == 'connected'")
     await page.evaluate("document.getElementById('text').value = 'grüße'")
     await page.evaluate("document.getElementById('say').requestSubmit()")
-    assert await page.until("document.querySelector('#ws li')?.textContent == 'echo: grüße'")
+    assert await page.wait_for("document.querySelector('#ws li')?.textContent == 'echo: grüße'")
     await page.evaluate("document.getElementById('add').requestSubmit()")
-    assert await page.until("document.getElementById('count').textContent == '1'")
+    assert await page.wait_for("document.getElementById('count').textContent == '1'")
     # Check chunked streaming in both directions, and that no errors occurred.
-    fetched = "fetch('/bytes/3000000').then(r => r.arrayBuffer()).then(b => b.byteLength)"
-    assert await page.evaluate(fetched) == 3_000_000
+    fetch_script = "fetch('/bytes/3000000').then(r => r.arrayBuffer()).then(b => b.byteLength)"
+    assert await page.evaluate(fetch_script) == 3_000_000

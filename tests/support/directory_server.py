@@ -19,28 +19,28 @@ def cluster_key(number: int) -> PublicKey:
     return Identity.from_seed(number.to_bytes(32, "big")).public_key
 
 
-def entry(cluster_id: str, number: int, **members: Any) -> dict[str, Any]:
+def entry(cluster_id: str, number: int, **fields: Any) -> dict[str, Any]:
     """Return a cluster list entry with its own gateway and key."""
     return {
         "id": cluster_id,
         "gateways": [f"http://10.0.0.{number}:80"],
         "keys": [cluster_key(number).text],
         "state": "active",
-    } | members
+    } | fields
 
 
-def list_text(*entries: dict[str, Any] | str, **members: Any) -> bytes:
+def list_text(*entries: dict[str, Any] | str, **fields: Any) -> bytes:
     """Serialize a cluster list. A string is shorthand for an active cluster with that ID."""
-    whole = [
-        entry(each, number) if isinstance(each, str) else each
-        for number, each in enumerate(entries, 1)
+    clusters = [
+        entry(item, number) if isinstance(item, str) else item
+        for number, item in enumerate(entries, 1)
     ]
-    return json.dumps({"clusters": whole} | members).encode()
+    return json.dumps({"clusters": clusters} | fields).encode()
 
 
-def answer(body: bytes, status: int = 200, *fields: str) -> bytes:
+def http_response(body: bytes, status: int = 200, *headers: str) -> bytes:
     """Build a complete HTTP response."""
-    lines = [f"HTTP/1.1 {status} Whatever", f"Content-Length: {len(body)}", *fields, "", ""]
+    lines = [f"HTTP/1.1 {status} Whatever", f"Content-Length: {len(body)}", *headers, "", ""]
     return "\r\n".join(lines).encode() + body
 
 
@@ -60,9 +60,9 @@ class ScriptedValidator:
     """
 
     def __init__(self) -> None:
-        self.says: bytes | Sequence[bytes] | None = answer(list_text())
+        self.response: bytes | Sequence[bytes] | None = http_response(list_text())
         self.pause = 0.0
-        self.asked: list[bytes] = []
+        self.requests: list[bytes] = []
         self.url = ""
         self.port = 0
         self._server: asyncio.Server | None = None
@@ -81,11 +81,11 @@ class ScriptedValidator:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            self.asked.append(await reader.readuntil(b"\r\n\r\n"))
-            if self.says is None:
+            self.requests.append(await reader.readuntil(b"\r\n\r\n"))
+            if self.response is None:
                 await reader.read()
                 return
-            for piece in [self.says] if isinstance(self.says, bytes) else self.says:
+            for piece in [self.response] if isinstance(self.response, bytes) else self.response:
                 writer.write(piece)
                 await writer.drain()
                 await asyncio.sleep(self.pause)
@@ -126,14 +126,14 @@ class LiveValidator(ScriptedValidator):
 
     def close(self) -> None:
         """Stop the server and its thread."""
-        asyncio.run_coroutine_threadsafe(self._end(), self._loop).result(10)
+        asyncio.run_coroutine_threadsafe(self._shutdown(), self._loop).result(10)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(10)
         self._loop.close()
 
-    async def _end(self) -> None:
+    async def _shutdown(self) -> None:
         await self.stop()
-        others = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in others:
+        other_tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in other_tasks:
             task.cancel()
-        await asyncio.gather(*others, return_exceptions=True)
+        await asyncio.gather(*other_tasks, return_exceptions=True)

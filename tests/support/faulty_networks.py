@@ -16,7 +16,7 @@ from typing import Any
 
 from tests.support.federation import Federation
 from tests.support.gateway import Config, Host, wait_until
-from tests.support.raw_http import Answer, BadAnswer
+from tests.support.raw_http import RawResponse, InvalidResponse
 from tests.support.upstreams import Connection, Script, each
 
 DEADLINE = 4.0
@@ -202,7 +202,7 @@ class Wired(Federation):
             wire.set("pass")
         for here in self.gateways:
             for there, app in self._witnesses.items():
-                wait_until(partial(self._reaches, here, app), what=f"{here} reaches {there}")
+                wait_until(partial(self._reaches, here, app), description=f"{here} reaches {there}")
 
     def _reaches(self, here: str, app: str) -> bool:
         return self.ask(here, app, "/witness", "POST").status == 200
@@ -220,7 +220,7 @@ class Wired(Federation):
         app, given_up = self._silent, threading.Event()
 
         def ask() -> None:
-            with contextlib.suppress(OSError, BadAnswer):
+            with contextlib.suppress(OSError, InvalidResponse):
                 self.ask("c1", app, "/never", "POST")
             given_up.set()
 
@@ -235,10 +235,10 @@ class Wired(Federation):
         """Start a host for this app in each given cluster, or in all clusters by default."""
         return {one: self.host(one, app, answering_as(one)) for one in ids or self.gateways}
 
-    def ask(self, at: str, app: str, target: str = "/", method: str = "GET", **more: Any) -> Answer:
+    def ask(self, at: str, app: str, target: str = "/", method: str = "GET", **more: Any) -> RawResponse:
         """Send a request to a cluster's gateway."""
         fields = more.pop("fields", ())
-        return self.gateways[at].ask(self.hostname(app), target, method, *fields, **more)
+        return self.gateways[at].request(self.hostname(app), target, method, *fields, **more)
 
 
 def answering_as(name: str, status: str = "200 OK", *fields: str) -> Script:

@@ -102,7 +102,7 @@ class Federation:
         for gateway in self.gateways.values():
             wait_until(
                 lambda gateway=gateway: self.followed(gateway) == wanted,  # type: ignore[misc]
-                what="the directory to be applied",
+                description="the directory to be applied",
             )
 
     @staticmethod
@@ -172,7 +172,7 @@ class Federation:
         host.stop()
         for gateway in host.cluster.gateways:
             wait_until(lambda gateway=gateway: gateway.state(host.host_id) == "unhealthy")  # type: ignore[misc]
-            gateway.in_table()
+            gateway.wait_for_routing_table()
 
     @staticmethod
     def hostname(app: str) -> str:

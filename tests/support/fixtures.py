@@ -54,7 +54,7 @@ def steady_bus(monkeypatch: pytest.MonkeyPatch) -> None:
         "watcher.SILENT",
     ):
         monkeypatch.setattr(f"smartgw.state.{name}", PATIENCE)
-    monkeypatch.setattr("smartgw.state.view.MOST", PATIENCE)
+    monkeypatch.setattr("smartgw.state.view.MAX_BATCH_DELAY", PATIENCE)
 
 
 @pytest.fixture(scope="module")

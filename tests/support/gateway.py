@@ -23,12 +23,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from smartgw.base.settings import core as fields
-from smartgw.cli.client import ApiEndpoint, Unreachable, _ask
+from smartgw.base.settings import core as headers
+from smartgw.cli.client import ApiEndpoint, Unreachable, _send_once
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import PATIENCE, Nats, Server, free_port, pause
 from tests.support.upstreams import Script, Upstream, serve
 
@@ -37,34 +37,34 @@ BASE_DOMAIN = "smart-app.test"
 BROWSER_DOMAIN = "smart-app.localhost"
 MakeHost = Callable[..., "Host"]
 # Routing table updates are batched, so a verified host is routed after this delay (plus a margin).
-TABLE_SECONDS = 0.025
+TABLE_UPDATE_DELAY = 0.025
 Config = Mapping[str, Mapping[str, object] | object]
 # Longer timeouts, so that a busy machine is not mistaken for a host or Redis failure.
-_PATIENT = {
+_EXTENDED_TIMEOUTS = {
     "upstream": {"connect_timeout": 10.0, "challenge_timeout": 10.0},
     "redis": {"timeout": 1.0},
 }
-USUAL: Config = {
-    section: {name: getattr(shipped, name) for name in _PATIENT[section]}
-    for section, shipped in (("upstream", fields.UpstreamConfig()), ("redis", fields.RedisConfig()))
+DEFAULT_TIMEOUTS: Config = {
+    section: {name: getattr(defaults, name) for name in _EXTENDED_TIMEOUTS[section]}
+    for section, defaults in (("upstream", headers.UpstreamConfig()), ("redis", headers.RedisConfig()))
 }
 """The production defaults of the timeouts that tests extend, for tests that measure them."""
 
 
 def wait_until(
-    condition: Callable[[], object], within: float = PATIENCE, what: str | Callable[[], object] = ""
+    condition: Callable[[], object], timeout: float = PATIENCE, description: str | Callable[[], object] = ""
 ) -> None:
     """Poll until `condition()` is true.
 
     Raises:
         TimeoutError: with `description`, or with its result if it is callable.
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     while not condition():
-        if time.monotonic() > began + within:
-            told = what() if callable(what) else what
-            raise TimeoutError(f"not within {within} s: {told or condition}")
-        time.sleep(pause(began))
+        if time.monotonic() > started_at + timeout:
+            detail = description() if callable(description) else description
+            raise TimeoutError(f"not within {timeout} s: {detail or condition}")
+        time.sleep(pause(started_at))
 
 
 def toml(value: object) -> str:
@@ -92,8 +92,8 @@ def seed_file(path: Path, name: str) -> Path:
 
 def operator_token(endpoint: ApiEndpoint) -> str | None:
     """Return the operator token that the CLI would use for a local gateway, if any."""
-    _, proven = _ask(ApiEndpoint(endpoint.address), "GET", "/api/v3/status", None, {})
-    return None if proven is None else proven.token
+    _, authenticated = _send_once(ApiEndpoint(endpoint.address), "GET", "/api/v3/status", None, {})
+    return None if authenticated is None else authenticated.token
 
 
 class Publisher:
@@ -103,7 +103,7 @@ class Publisher:
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE)
         self._socket.settimeout(None)
         self._lock = threading.Lock()
-        self._taken = threading.Semaphore(0)
+        self._pongs = threading.Semaphore(0)
         self._send(b'CONNECT {"verbose":false,"headers":true,"name":"tests"}\r\n')
         threading.Thread(target=self._answer_pings, daemon=True).start()
 
@@ -118,7 +118,7 @@ class Publisher:
     def flush(self) -> None:
         """Wait until the server has processed all messages published so far."""
         self._send(b"PING\r\n")
-        assert self._taken.acquire(timeout=PATIENCE), "no response from NATS"
+        assert self._pongs.acquire(timeout=PATIENCE), "no response from NATS"
 
     def close(self) -> None:
         """Disconnect from NATS."""
@@ -136,7 +136,7 @@ class Publisher:
                 if b"PING\r\n" in data:
                     self._send(b"PONG\r\n")
                 if b"PONG\r\n" in data:
-                    self._taken.release()
+                    self._pongs.release()
 
 
 class Host:
@@ -174,11 +174,11 @@ class Host:
         self.sequence = 0
         self.upstream = Upstream(script, small_buffers=small_buffers)
         self.address = self.upstream.address
-        self.responder = (responder or Host.honest)(self)
+        self.responder = (responder or Host.default_responder)(self)
         if responds:
             self.upstream.responder = self.responder
 
-    def honest(self) -> ChallengeResponder:
+    def default_responder(self) -> ChallengeResponder:
         """Return the SDK's standard challenge responder for this host."""
         cluster_id = self.cluster.cluster_id
         return ChallengeResponder(self.identity, self.host_id, cluster_id, lambda: {self.address})
@@ -220,11 +220,11 @@ class Host:
 
     def publish(self, kind: MessageKind = MessageKind.ANNOUNCE) -> None:
         """Publish the next message."""
-        self.cluster.bus.publish(*self.message(kind))
+        self.cluster.publisher.publish(*self.message(kind))
 
     def stop(self) -> None:
         """Publish a leave message and stop the upstream."""
-        self.cluster.beating.discard(self)
+        self.cluster.heartbeating.discard(self)
         self.publish(MessageKind.LEAVE)
         self.upstream.close()
 
@@ -250,11 +250,11 @@ class Gateway(Server):
         return [sys.executable, "-m", "smartgw", "serve", "--config", str(self.config)]
 
     def spawn(self) -> None:
-        self.cluster.stir()
+        self.cluster.speed_up_heartbeats()
         super().spawn()
 
     def ready(self) -> bool:
-        self.cluster.stir()
+        self.cluster.speed_up_heartbeats()
         with contextlib.suppress(OSError, http.client.HTTPException):
             return self.internal("/readyz")[0] == 200
         return False
@@ -268,13 +268,13 @@ class Gateway(Server):
     def internal(self, path: str, method: str = "GET", body: object = None) -> tuple[int, bytes]:
         """Send an operator request to the internal listener and return the status and body."""
         connection = http.client.HTTPConnection("127.0.0.1", self.internal_port, timeout=PATIENCE)
-        fields = {"Authorization": f"Bearer {self.operator_token()}"}
+        headers = {"Authorization": f"Bearer {self.operator_token()}"}
         if body is not None:
-            fields["Content-Type"] = "application/json"
+            headers["Content-Type"] = "application/json"
         try:
             data = None if body is None else json.dumps(body)
             try:
-                connection.request(method, path, data, fields)
+                connection.request(method, path, data, headers)
             except ConnectionRefusedError as error:
                 error.add_note(f"port {self.internal_port} of {self.folder}: {self.log()[-2000:]}")
                 raise
@@ -301,27 +301,27 @@ class Gateway(Server):
 
     def problems(self) -> dict[str, dict[str, Any]]:
         """Return the unresolved problems by ID."""
-        found = json.loads(self.internal("/api/v3/problems")[1])["problems"]
-        return {one["id"]: one for one in found if one["resolved_at"] is None}
+        problems = json.loads(self.internal("/api/v3/problems")[1])["problems"]
+        return {problem["id"]: problem for problem in problems if problem["resolved_at"] is None}
 
-    def known(self, host_id: str) -> dict[str, Any]:
+    def host_record(self, host_id: str) -> dict[str, Any]:
         """Return the gateway's record of a host, or an empty dict if the host is unknown."""
         status, body = self.internal(f"/api/v3/hosts/{host_id}")
         assert status in (200, 404), body
-        found: dict[str, Any] = json.loads(body) if status == 200 else {}
-        return found
+        problems: dict[str, Any] = json.loads(body) if status == 200 else {}
+        return problems
 
     def state(self, host_id: str) -> str:
         """Return the state of a host, or "" if the host is unknown."""
-        return str(self.known(host_id).get("state", ""))
+        return str(self.host_record(host_id).get("state", ""))
 
     def reason(self, host_id: str) -> str:
         """Return the reason for a host's state, or "" if the host is unknown."""
-        return str(self.known(host_id).get("reason", ""))
+        return str(self.host_record(host_id).get("reason", ""))
 
-    def in_table(self, changes: int = 1) -> None:
+    def wait_for_routing_table(self, changes: int = 1) -> None:
         """Wait until the routing table reflects the given number of host changes."""
-        time.sleep(TABLE_SECONDS)
+        time.sleep(TABLE_UPDATE_DELAY)
         # Each response implies a loop iteration, and each iteration applies a few changes.
         for _ in range(2 + changes // 2):
             self.internal("/healthz")
@@ -339,22 +339,22 @@ class Gateway(Server):
         """Open a client connection."""
         return Downstream(self.public, timeout=timeout, receive_buffer=receive_buffer)
 
-    def ask(
+    def request(
         self,
         hostname: str,
         raw_target: str = "/",
         method: str = "GET",
-        *fields: str,
+        *headers: str,
         body: bytes = b"",
         timeout: float = PATIENCE,
         response_started: threading.Event | None = None,
-    ) -> Answer:
+    ) -> RawResponse:
         """Send a request on a new connection, adding Content-Length if there is a body.
 
         `response_started` is set when the first response bytes arrive, because a reset would
         discard unread data.
         """
-        lines = [f"{method} {raw_target} HTTP/1.1", f"Host: {hostname}", *fields]
+        lines = [f"{method} {raw_target} HTTP/1.1", f"Host: {hostname}", *headers]
         if body or method in ("POST", "PUT", "PATCH"):
             lines.append(f"Content-Length: {len(body)}")
         with self.downstream(timeout=timeout) as client:
@@ -362,7 +362,7 @@ class Gateway(Server):
             if response_started is not None:
                 client.receive()
                 response_started.set()
-            return client.answer(method)
+            return client.read_response(method)
 
     def _config(self, changes: Config) -> str:
         sections: dict[str, Any] = {
@@ -382,7 +382,7 @@ class Gateway(Server):
                 "max_missed_heartbeats": 60,
                 "unhealthy_ttl": 10.0,
             },
-            **_PATIENT,
+            **_EXTENDED_TIMEOUTS,
             "log": {"access": "off"},
             # All tests share a few source addresses. Rate limit tests set their own limits.
             "rate_limits": dict.fromkeys(
@@ -395,11 +395,11 @@ class Gateway(Server):
                 sections[name] = {**sections.get(name, {}), **value}
             else:
                 sections[name] = value
-        top = [f"{k} = {toml(v)}" for k, v in sections.items() if not isinstance(v, dict)]
+        top_level = [f"{k} = {toml(v)}" for k, v in sections.items() if not isinstance(v, dict)]
         for name, value in sections.items():
             if isinstance(value, dict):
-                top += ["", f"[{name}]", *(f"{k} = {toml(v)}" for k, v in value.items())]
-        return "\n".join(top) + "\n"
+                top_level += ["", f"[{name}]", *(f"{k} = {toml(v)}" for k, v in value.items())]
+        return "\n".join(top_level) + "\n"
 
 
 class Sidecar(Server):
@@ -423,13 +423,13 @@ class Sidecar(Server):
         self.host_id = host_id
         self.apps = apps
         self.to_port = to_port
-        self.how = ["--http2"] if http2 else ["--raw"] if raw else []
+        self.mode_flags = ["--http2"] if http2 else ["--raw"] if raw else []
         self.key = seed_file(self.folder / "host.seed", host_id)
 
     def command(self) -> list[str]:
         apps = [part for app in self.apps for part in ("--app", app)]
         return [
-            *(sys.executable, "-m", "smartgw", "host", *self.how),
+            *(sys.executable, "-m", "smartgw", "host", *self.mode_flags),
             *("--cluster", self.cluster.cluster_id, "--host-id", self.host_id),
             *("--key", str(self.key), "--nats", self.cluster.nats.url),
             *("--listen", f"127.0.0.1:{self.port}", "--to", f"http://127.0.0.1:{self.to_port}"),
@@ -440,7 +440,7 @@ class Sidecar(Server):
         if any(gateway.state(self.host_id) != "healthy" for gateway in self.cluster.gateways):
             return False
         for gateway in self.cluster.gateways:
-            gateway.in_table()
+            gateway.wait_for_routing_table()
         return True
 
 
@@ -456,20 +456,20 @@ class Cluster:
         self.cluster_id = cluster_id
         self.nats = nats or Nats().start()
         self._owns_nats = nats is None
-        self.bus = Publisher(self.nats.port)
+        self.publisher = Publisher(self.nats.port)
         self.enrollment = self.nats.folder / f"enrollment-{cluster_id}.toml"
         self.gateways: list[Gateway] = []
         self.hosts: list[Host] = []
-        self.beating: set[Host] = set()
+        self.heartbeating: set[Host] = set()
         self._ids = [f"host-{n}" for n in range(enrolled)]
-        self._used = 0
+        self._used_host_ids = 0
         self._apps = self._lists = 0
         self._stop = threading.Event()
-        self._stirred = 0.0
+        self._fast_heartbeats_since = 0.0
         self.entries = [self.entry(host_id, ["*"]) for host_id in self._ids]
         self.write_enrollment()
-        self._heart = threading.Thread(target=self._beat, daemon=True)
-        self._heart.start()
+        self._heartbeat_thread = threading.Thread(target=self._send_heartbeats, daemon=True)
+        self._heartbeat_thread.start()
 
     def entry(self, host_id: str, apps: Iterable[str], expires: str = "") -> str:
         """Format an entry for the enrollment file."""
@@ -484,8 +484,8 @@ class Cluster:
 
     def unenroll(self, *hosts: Host) -> None:
         """Remove hosts from the enrollment list."""
-        gone = {f"id = {toml(host.host_id)}" for host in hosts}
-        self.entries = [text for text in self.entries if text.split("\n")[1] not in gone]
+        removed = {f"id = {toml(host.host_id)}" for host in hosts}
+        self.entries = [text for text in self.entries if text.split("\n")[1] not in removed]
         self.write_enrollment()
 
     def grant(self, host: Host, *apps: str) -> None:
@@ -501,46 +501,46 @@ class Cluster:
         """Replace the enrollment file. The gateways reload it shortly afterward."""
         # An enrolled app gets a hostname, so a marker app reveals which list is active.
         self._lists += 1
-        marked = [*self.entries, self.entry("marker", [f"list-{self._lists}"])]
-        fresh = self.enrollment.with_suffix(".new")
-        fresh.write_text("\n".join(marked))
-        os.replace(fresh, self.enrollment)
-        self.stir()
+        entries_with_marker = [*self.entries, self.entry("marker", [f"list-{self._lists}"])]
+        temp_file = self.enrollment.with_suffix(".new")
+        temp_file.write_text("\n".join(entries_with_marker))
+        os.replace(temp_file, self.enrollment)
+        self.speed_up_heartbeats()
 
     def enroll(self, *entries: str) -> None:
         """Add entries to the enrollment file and wait until every gateway has applied them."""
         self.entries += entries
         self.write_enrollment()
         marker = f"list-{self._lists}.{BASE_DOMAIN}"
-        for gateway in (one for one in self.gateways if not one.needs_proxy_header):
-            wait_until(partial(_has_app, gateway, marker), what="the enrollments to be applied")
+        for gateway in (problem for problem in self.gateways if not problem.needs_proxy_header):
+            wait_until(partial(_has_app, gateway, marker), description="the enrollments to be applied")
 
     def gateway(self, changes: Config | None = None) -> Gateway:
         """Start another gateway in this cluster and wait until it is ready."""
         return self.start(Gateway(self, changes))[0]
 
-    def start(self, *made: Gateway) -> list[Gateway]:
+    def start(self, *gateways: Gateway) -> list[Gateway]:
         """Start gateways of this cluster together, and wait until all are ready."""
         try:
-            for gateway in made:
+            for gateway in gateways:
                 gateway.spawn()
-            for gateway in made:
+            for gateway in gateways:
                 gateway.wait_ready()
         except BaseException:
-            for gateway in made:
+            for gateway in gateways:
                 gateway.stop()
             raise
-        self.gateways += made
-        return [*made]
+        self.gateways += gateways
+        return [*gateways]
 
     def new_host_id(self) -> str:
         """Return the ID of an enrolled host that no other test uses."""
-        if self._used == len(self._ids):
-            more = [f"host-{self._used + n}" for n in range(60)]
-            self._ids += more
-            self.enroll(*(self.entry(host_id, ["*"]) for host_id in more))
-        self._used += 1
-        return self._ids[self._used - 1]
+        if self._used_host_ids == len(self._ids):
+            new_ids = [f"host-{self._used_host_ids + n}" for n in range(60)]
+            self._ids += new_ids
+            self.enroll(*(self.entry(host_id, ["*"]) for host_id in new_ids))
+        self._used_host_ids += 1
+        return self._ids[self._used_host_ids - 1]
 
     def new_app(self, prefix: str = "app") -> str:
         """Return an app ID that no other test uses."""
@@ -560,7 +560,7 @@ class Cluster:
         host_id = options.pop("host_id", None) or self.new_host_id()
         host = Host(self, host_id, apps, script, **options)
         self.hosts.append(host)
-        self.beating.add(host)
+        self.heartbeating.add(host)
         host.publish()
         if wait:
             self.wait_healthy(host)
@@ -568,52 +568,52 @@ class Cluster:
 
     def wait_healthy(self, *hosts: Host) -> None:
         """Wait until the hosts are healthy at every gateway."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         for gateway in self.gateways:
             for host in hosts:
                 wait_until(
-                    partial(_is_healthy, gateway, host, began),
-                    what=partial(_about, gateway, host),
+                    partial(_is_healthy, gateway, host, started_at),
+                    description=partial(_describe_host, gateway, host),
                 )
-            gateway.in_table(len(hosts))
+            gateway.wait_for_routing_table(len(hosts))
 
     def stop(self) -> None:
         """Stop all hosts, gateways and servers."""
         self._stop.set()
-        self._heart.join()
+        self._heartbeat_thread.join()
         for host in self.hosts:
             host.upstream.close()
-        self.bus.close()
+        self.publisher.close()
         for gateway in list(self.gateways):
             gateway.stop()
         if self._owns_nats:
             self.nats.stop()
 
-    def stir(self) -> None:
+    def speed_up_heartbeats(self) -> None:
         """Send heartbeats more often for a while, so that new gateways find the hosts quickly."""
-        self._stirred = time.monotonic()
+        self._fast_heartbeats_since = time.monotonic()
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         # Heartbeats from 100 hosts twice a second cost each gateway a tenth of a core.
         last = 0.0
         while not self._stop.wait(0.5):
             now = time.monotonic()
-            if now - last > 3.0 or now - self._stirred < 5.0:
+            if now - last > 3.0 or now - self._fast_heartbeats_since < 5.0:
                 last = now
-                for host in list(self.beating):
+                for host in list(self.heartbeating):
                     host.publish(MessageKind.HEARTBEAT)
 
 
 def _has_app(gateway: Gateway, hostname: str) -> bool:
     # A gateway with a certificate redirects every other path to HTTPS.
-    return gateway.ask(hostname, "/.well-known/acme-challenge/").status == 503
+    return gateway.request(hostname, "/.well-known/acme-challenge/").status == 503
 
 
-def _about(gateway: Gateway, host: Host) -> str:
-    return f"{host.host_id} healthy: {gateway.known(host.host_id)}"
+def _describe_host(gateway: Gateway, host: Host) -> str:
+    return f"{host.host_id} healthy: {gateway.host_record(host.host_id)}"
 
 
-def _is_healthy(gateway: Gateway, host: Host, began: float) -> bool:
-    if time.monotonic() > began + 0.5:
-        host.cluster.stir()
+def _is_healthy(gateway: Gateway, host: Host, started_at: float) -> bool:
+    if time.monotonic() > started_at + 0.5:
+        host.cluster.speed_up_heartbeats()
     return gateway.state(host.host_id) == "healthy"

@@ -19,7 +19,7 @@ from smartgw_hosts.protocol.challenge import (
     CONTEXT,
     Challenge,
     ChallengeResponder,
-    judge,
+    verify_response,
     request,
     signed_bytes,
 )
@@ -44,7 +44,7 @@ TIME_MS = 1_800_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Exposed:
+class ScrapedMetric:
     """A metric as it appears in a scrape."""
 
     name: str
@@ -77,10 +77,10 @@ def key() -> str:
 
 def announcement() -> str:
     """Render an announcement with its subject, payload and signed bytes."""
-    described = Description(
+    description = Description(
         ADDRESS, ("shop",), IDENTITY.public_key, weight=100, region="fra", version="1.4.2"
     )
-    message = Message(MessageKind.ANNOUNCE, "shop-1", TIME_MS - 5000, 1, TIME_MS, described)
+    message = Message(MessageKind.ANNOUNCE, "shop-1", TIME_MS - 5000, 1, TIME_MS, description)
     subject, payload = encode(message, "eu-1", IDENTITY)
     signed = decode(subject, payload, cluster="eu-1")
     assert signed.check(IDENTITY.public_key) == message
@@ -93,7 +93,7 @@ def announcement() -> str:
             "The signature covers the context `smartgw/bus/announce/v1`, a NUL, the subject, a "
             "newline and the second line of the payload, exactly as sent. It begins and ends:",
             "",
-            _block(_cut(b"smartgw/bus/announce/v1\0" + signed.signed)),
+            _block(_abbreviate(b"smartgw/bus/announce/v1\0" + signed.signed)),
             "",
             "The signature, in hex:",
             "",
@@ -104,16 +104,16 @@ def announcement() -> str:
 
 def challenge() -> str:
     """Render a challenge and its response."""
-    asked = Challenge(
+    sample_challenge = Challenge(
         bytes(range(100, 132)), "gw-1", "eu-1", "shop-1", ADDRESS, IDENTITY.public_key, TIME_MS
     )
     responder = ChallengeResponder(IDENTITY, "shop-1", "eu-1", lambda: [ADDRESS])
-    sent = request(asked)
+    sent = request(sample_challenge)
     head, _, body = sent.partition(b"\r\n\r\n")
     status, answer = responder.answer(
         b"POST", b"/.well-known/smartgw/challenge", [], body, 0.0, TIME_MS
     )
-    assert judge(asked, status, answer).ok
+    assert verify_response(sample_challenge, status, answer).ok
     lines = [*head.decode().split("\r\n"), "", json.dumps(json.loads(body), indent=2)]
     return "\n".join(
         [
@@ -123,7 +123,7 @@ def challenge() -> str:
             f"`{CONTEXT.decode()}`, a NUL, and each field after its length (4 bytes, big-endian)"
             ": nonce, gateway, cluster, host, address, the key's 32 bytes, the time as 8 bytes.",
             "",
-            _block(_hex(CONTEXT + b"\0" + signed_bytes(asked))),
+            _block(_hex(CONTEXT + b"\0" + signed_bytes(sample_challenge))),
             "",
             f"The answer, status {status}:",
             "",
@@ -136,7 +136,7 @@ def challenge() -> str:
 
 
 @cache
-def exposition() -> tuple[Exposed, ...]:
+def exposition() -> tuple[ScrapedMetric, ...]:
     """Return every metric in scrape order.
 
     The scraped gateway has two workers, uses shared state, serves DNS zones and orders
@@ -160,7 +160,7 @@ def exposition() -> tuple[Exposed, ...]:
         text = gateway.internal("/metrics")[1].decode()
         gateway.internal("/metrics/apps")
         # App metrics start with the first scrape. An enrolled app without a host yields an error.
-        gateway.ask(f"list-1.{BASE_DOMAIN}")
+        gateway.request(f"list-1.{BASE_DOMAIN}")
         wait_until(lambda: b'reason="' in gateway.internal("/metrics/apps")[1])
         _call_a_model(cluster, gateway)
         text += gateway.internal("/metrics/apps")[1].decode()
@@ -168,12 +168,12 @@ def exposition() -> tuple[Exposed, ...]:
         cluster.stop()
         nats.stop()
     found = []
-    for name, said in re.findall(r"^# HELP (\S+) (.*)$", text, re.MULTILINE):
+    for name, help_text in re.findall(r"^# HELP (\S+) (.*)$", text, re.MULTILINE):
         kind = re.search(rf"^# TYPE {name} (\w+)$", text, re.MULTILINE)
         assert kind is not None
         samples = re.findall(rf"^{name}(?:_bucket)?{{(.*)}} ", text, re.MULTILINE)
         labels = frozenset(re.findall(r'(\w+)="', ",".join(samples))) - {"le"}
-        found.append(Exposed(name, kind[1], said, labels))
+        found.append(ScrapedMetric(name, kind[1], help_text, labels))
     return tuple(found)
 
 
@@ -184,9 +184,9 @@ def _call_a_model(cluster: Cluster, gateway: Gateway) -> None:
     status, body = gateway.internal(f"/api/v3/apps/{host.app}?wait=30", "PUT", record)
     assert status in (200, 201), body
     call = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True}
-    answer = gateway.ask(host.hostname, CHAT, "POST", body=json.dumps(call).encode())
+    answer = gateway.request(host.hostname, CHAT, "POST", body=json.dumps(call).encode())
     assert answer.status == 200, answer.body
-    gateway.ask(host.hostname, "/v1/rerank", "POST", body=b"{}")
+    gateway.request(host.hostname, "/v1/rerank", "POST", body=b"{}")
     for sample in (b"gen_ai_server_time_per_output_token_seconds_count", b"error_type="):
         wait_until(partial(_has_app_metric, gateway, sample))
 
@@ -207,14 +207,14 @@ def metrics() -> str:
 # ---- files ----
 
 
-def tracked(root: Path, end: str) -> list[Path]:
+def tracked_files(root: Path, suffix: str) -> list[Path]:
     """Return the tracked files under `root`, or all files if git is unavailable."""
     listed = ""
     if shutil.which("git"):
         argv = ["git", "ls-files", str(root)]
         listed = subprocess.run(argv, cwd=REPO, capture_output=True, text=True).stdout
     found = [REPO / line for line in listed.splitlines()] or list(root.rglob("*"))
-    return sorted(path for path in found if path.suffix == end and path.exists())
+    return sorted(path for path in found if path.suffix == suffix and path.exists())
 
 
 # ---- apps ----
@@ -224,8 +224,8 @@ def app(name: str, file: str) -> Callable[[], str]:
     """Return a function that renders an app's settings and start command from tested files."""
 
     def make() -> str:
-        shown = _block(settings(file), LANGUAGES[Path(file).suffix])
-        return f"{shown}\n\n{_block(APPS[name].command, 'sh')}" if name else shown
+        code_block = _block(settings(file), LANGUAGES[Path(file).suffix])
+        return f"{code_block}\n\n{_block(APPS[name].command, 'sh')}" if name else code_block
 
     return make
 
@@ -254,14 +254,14 @@ PARTS: dict[str, dict[str, Callable[[], str]]] = {
 }
 
 
-def renewed(page: str, text: str) -> str:
+def regenerate_page(page: str, text: str) -> str:
     """Regenerate the sections of a page. Raises ValueError if a marker is missing."""
     for name, make in PARTS[page].items():
-        place = re.compile(rf"(<!-- made: {name} -->\n).*?(<!-- end -->)", re.DOTALL)
-        if not place.search(text):
+        section_pattern = re.compile(rf"(<!-- made: {name} -->\n).*?(<!-- end -->)", re.DOTALL)
+        if not section_pattern.search(text):
             raise ValueError(f"{page}: no marker for section {name}")
-        made = f"{make()}\n"
-        text = place.sub(lambda found, made=made: found[1] + made + found[2], text)  # type: ignore[misc]
+        generated = f"{make()}\n"
+        text = section_pattern.sub(lambda found, generated=generated: found[1] + generated + found[2], text)  # type: ignore[misc]
     return text
 
 
@@ -270,7 +270,7 @@ def main() -> int:
     chart.SCHEMA.write_text(chart.schema())
     for page in PARTS:
         path = DOCS / page
-        path.write_text(renewed(page, path.read_text()))
+        path.write_text(regenerate_page(page, path.read_text()))
     return 0
 
 
@@ -280,10 +280,10 @@ def _block(text: str, language: str = "text") -> str:
 
 def _hex(data: bytes) -> str:
     text = data.hex()
-    return "\n".join(text[place : place + 64] for place in range(0, len(text), 64))
+    return "\n".join(text[section_pattern : section_pattern + 64] for section_pattern in range(0, len(text), 64))
 
 
-def _cut(data: bytes) -> str:
+def _abbreviate(data: bytes) -> str:
     lines = _hex(data).split("\n")
     return "\n".join([*lines[:3], f"... ({len(data)} bytes in all)", lines[-1]])
 

@@ -23,24 +23,24 @@ from tests.support.programs import run
 from tests.support.servers import PATIENCE, Server, alive, die_with
 from tests.support.state_stores import BUCKET
 
-QUICK: Config = {"processes": {"shutdown_delay": 0, "drain_timeout": 2.0}}
+FAST_SHUTDOWN: Config = {"processes": {"shutdown_delay": 0, "drain_timeout": 2.0}}
 """Settings for a fast shutdown, since there is no load balancer to wait for."""
 
 
 class Successor(Gateway):
     """The generation that replaces a gateway, with the same config, addresses and cluster."""
 
-    def __init__(self, before: Gateway) -> None:
-        super().__init__(before.cluster)
-        self.port = before.port
-        self.internal_port = before.internal_port
-        self.config = before.config
+    def __init__(self, predecessor: Gateway) -> None:
+        super().__init__(predecessor.cluster)
+        self.port = predecessor.port
+        self.internal_port = predecessor.internal_port
+        self.config = predecessor.config
 
     def ready(self) -> bool:
         return "took over" in self.log() and super().ready()
 
 
-def handing_over(cluster: Cluster, changes: Config | None = None) -> Gateway:
+def gateway_with_handover(cluster: Cluster, changes: Config | None = None) -> Gateway:
     """Create a gateway that can hand over to a `Successor`. The cluster does not wait for it."""
     gateway = Gateway(cluster, changes)
     path = gateway.folder / "handover.sock"
@@ -52,17 +52,17 @@ def handing_over(cluster: Cluster, changes: Config | None = None) -> Gateway:
     return gateway.start()
 
 
-def end(server: Server, number: signal.Signals = signal.SIGTERM, within: float = PATIENCE) -> int:
+def signal_and_wait(server: Server, signum: signal.Signals = signal.SIGTERM, timeout: float = PATIENCE) -> int:
     """Send a signal and wait for the exit code."""
-    server.signal(number)
-    return exit_code(server, within)
+    server.signal(signum)
+    return exit_code(server, timeout)
 
 
-def exit_code(server: Server, within: float = PATIENCE) -> int:
+def exit_code(server: Server, timeout: float = PATIENCE) -> int:
     """Wait for the process to exit and return its exit code."""
     process = server._process
     assert process is not None
-    return process.wait(within)
+    return process.wait(timeout)
 
 
 def status(gateway: Gateway) -> dict[str, Any]:
@@ -88,10 +88,10 @@ def workers(gateway: Gateway) -> list[dict[str, Any]]:
     return list(status(gateway)["workers"])
 
 
-def drain(gateway: Gateway, *words: str, undo: bool = False) -> tuple[int, str]:
+def drain(gateway: Gateway, *args: str, undo: bool = False) -> tuple[int, str]:
     """Run `smartgw drain` for this gateway and return the exit code and output."""
     code, output, errors = run(
-        "undrain" if undo else "drain", "--endpoint", f"127.0.0.1:{gateway.internal_port}", *words
+        "undrain" if undo else "drain", "--endpoint", f"127.0.0.1:{gateway.internal_port}", *args
     )
     return code, output + errors
 
@@ -102,19 +102,19 @@ def restore(gateways: Sequence[Gateway], app: str) -> None:
     def limits() -> set[int]:
         return {json.loads(gateway.internal(app)[1])["limit"] for gateway in gateways}
 
-    before = limits()
+    predecessor = limits()
     with restored_from_backup(gateways[0].cluster.nats, BUCKET):
-        gateways[0].internal(app, "PUT", {"limit": max(before) + 1})
-        wait_until(lambda: limits() == {max(before) + 1})
-    wait_until(lambda: limits() == before, what="the backup to be restored")
+        gateways[0].internal(app, "PUT", {"limit": max(predecessor) + 1})
+        wait_until(lambda: limits() == {max(predecessor) + 1})
+    wait_until(lambda: limits() == predecessor, description="the backup to be restored")
 
 
-class Activated(Gateway):
+class SocketActivatedGateway(Gateway):
     """A gateway with systemd-style socket activation. The sockets outlive the process."""
 
     def __init__(self, cluster: Cluster, changes: Config | None = None) -> None:
         super().__init__(cluster, changes)
-        self.sockets = [_listening(self.port), _listening(self.internal_port)]
+        self.sockets = [_listening_socket(self.port), _listening_socket(self.internal_port)]
         # The addresses in the config file differ from those of the inherited sockets.
         text = self.config.read_text().replace(f"127.0.0.1:{self.port}", "127.0.0.1:1")
         self.config.write_text(text.replace(f"127.0.0.1:{self.internal_port}", "127.0.0.1:2"))
@@ -129,7 +129,7 @@ class Activated(Gateway):
         return ["bash", "-c", script, "bash", *super().command()]
 
     def spawn(self) -> None:
-        self.cluster.stir()
+        self.cluster.speed_up_heartbeats()
         parent = os.getpid()
         with open(self.folder / "log", "ab") as log:
             self._process = subprocess.Popen(
@@ -148,7 +148,7 @@ class Activated(Gateway):
             sock.close()
 
 
-def _listening(port: int) -> socket.socket:
+def _listening_socket(port: int) -> socket.socket:
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.bind(("127.0.0.1", port))
@@ -164,12 +164,12 @@ def children(pid: int) -> set[int]:
     return set(map(int, text.split()))
 
 
-def gone(pids: Sequence[int], within: float = PATIENCE) -> None:
+def wait_for_exit(pids: Sequence[int], timeout: float = PATIENCE) -> None:
     """Wait until all of the processes have exited."""
-    wait_until(lambda: not any(map(alive, pids)), within, f"{pids} to end")
+    wait_until(lambda: not any(map(alive, pids)), timeout, f"{pids} to end")
 
 
-def clean(*gateways: Gateway) -> None:
+def clean_up_gateways(*gateways: Gateway) -> None:
     """Stop gateways and remove their files."""
     for gateway in gateways:
         with contextlib.suppress(ProcessLookupError, OSError):

@@ -13,7 +13,7 @@ import h2.connection
 import h2.events
 import h2.settings
 
-from tests.support.raw_http import Downstream, Fields
+from tests.support.raw_http import Downstream, HeaderList
 from tests.support.tls import TlsDownstream, trusting
 
 _GOAWAY = 7
@@ -23,25 +23,25 @@ _GOAWAY = 7
 class Stream:
     """Data received on a stream. `reset` is the RST_STREAM error code, if any."""
 
-    fields: Fields = field(default_factory=list)
+    headers: HeaderList = field(default_factory=list)
     body: bytearray = field(default_factory=bytearray)
-    trailers: Fields = field(default_factory=list)
-    interim: list[Fields] = field(default_factory=list)
+    trailers: HeaderList = field(default_factory=list)
+    interim: list[HeaderList] = field(default_factory=list)
     ended: bool = False
     reset: int | None = None
-    parts: int = 0
+    data_frames: int = 0
 
     @property
     def status(self) -> int:
         """The response status, or 0 until the headers arrive."""
-        return int(self.one(":status") or 0)
+        return int(self.header(":status") or 0)
 
-    def one(self, name: str) -> str:
+    def header(self, name: str) -> str:
         """Return the value of a header, or "" if it is absent."""
-        return dict(self.fields).get(name.encode(), b"").decode()
+        return dict(self.headers).get(name.encode(), b"").decode()
 
 
-class Reached(Protocol):
+class Connectable(Protocol):
     """A server that a client can connect to."""
 
     def downstream(self) -> Downstream:
@@ -56,7 +56,7 @@ class Http2Client:
 
     def __init__(
         self,
-        gateway: Reached,
+        gateway: Connectable,
         hostname: str,
         port: int | None = None,
         *,
@@ -103,39 +103,39 @@ class Http2Client:
         self,
         target: str = "/",
         method: str = "GET",
-        *fields: tuple[str, str],
+        *headers: tuple[str, str],
         body: bytes | None = None,
         hostname: str = "",
         end: bool = True,
     ) -> int:
         """Send a request, respecting flow control, and return its stream ID."""
-        number = self.h2.get_next_available_stream_id()
+        stream_id = self.h2.get_next_available_stream_id()
         head = [
             (":method", method),
             (":scheme", self.scheme),
             (":authority", hostname or self.hostname),
             (":path", target),
-            *fields,
+            *headers,
         ]
-        self.h2.send_headers(number, head, end_stream=end and body is None)
+        self.h2.send_headers(stream_id, head, end_stream=end and body is None)
         self.flush()
         if body is not None:
-            self.send(number, body, end=end)
-        return number
+            self.send(stream_id, body, end=end)
+        return stream_id
 
-    def send(self, number: int, body: bytes, *, end: bool = True) -> None:
+    def send(self, stream_id: int, body: bytes, *, end: bool = True) -> None:
         """Send more body data, stopping early if the stream has ended."""
         view = memoryview(body)
         while view:
-            size = min(self.h2.local_flow_control_window(number), self.h2.max_outbound_frame_size)
+            size = min(self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size)
             if size:
-                self.h2.send_data(number, bytes(view[:size]))
+                self.h2.send_data(stream_id, bytes(view[:size]))
                 view = view[size:]
                 self.flush()
-            elif self.streams[number].ended or not self.receive():
+            elif self.streams[stream_id].ended or not self.receive():
                 return
         if end:
-            self.h2.end_stream(number)
+            self.h2.end_stream(stream_id)
             self.flush()
 
     def receive(self) -> bool:
@@ -152,30 +152,30 @@ class Http2Client:
                 self.goaway = int.from_bytes(frame[13:17])
                 continue
             for event in self.h2.receive_data(frame):
-                self._take(event)
+                self._handle_event(event)
         self.flush()
         return True
 
-    def until(self, condition: Callable[[], object]) -> None:
+    def receive_until(self, condition: Callable[[], object]) -> None:
         """Process incoming data until a condition holds or the connection closes."""
         while not condition() and self.receive():
             pass
 
-    def answer(self, number: int) -> Stream:
+    def read_response(self, stream_id: int) -> Stream:
         """Read the complete response on a stream."""
-        stream = self.streams[number]
-        self.until(lambda: stream.ended)
+        stream = self.streams[stream_id]
+        self.receive_until(lambda: stream.ended)
         return stream
 
-    def _take(self, event: h2.events.Event) -> None:
+    def _handle_event(self, event: h2.events.Event) -> None:
         match event:
             case h2.events.ResponseReceived():
-                self.streams[event.stream_id].fields = list(event.headers)
+                self.streams[event.stream_id].headers = list(event.headers)
             case h2.events.InformationalResponseReceived():
                 self.streams[event.stream_id].interim.append(list(event.headers))
             case h2.events.DataReceived():
                 self.streams[event.stream_id].body += event.data
-                self.streams[event.stream_id].parts += 1
+                self.streams[event.stream_id].data_frames += 1
                 if self.reads and event.flow_controlled_length:
                     self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             case h2.events.TrailersReceived():

@@ -15,7 +15,7 @@ Settings = dict[h2.settings.SettingCodes, int]
 Field = tuple[str, str]
 
 
-class HostSide:
+class Http2HostConnection:
     """An accepted connection that has answered the challenge."""
 
     def __init__(self, connection: Connection, settings: Settings) -> None:
@@ -39,21 +39,21 @@ class HostSide:
             self.connection.more()
         data = bytes(self.connection.buffer)
         self.connection.buffer.clear()
-        found = self.h2.receive_data(data)
+        received_events = self.h2.receive_data(data)
         self.flush()
-        return found
+        return received_events
 
-    def answer(
-        self, number: int, body: bytes = b"ok", *, status: str = "200", fields: Sequence[Field] = ()
+    def respond(
+        self, stream_id: int, body: bytes = b"ok", *, status: str = "200", headers: Sequence[Field] = ()
     ) -> None:
         """Send a complete response. The body must fit in the flow control windows."""
-        self.h2.send_headers(number, [(":status", status), *fields])
-        self.h2.send_data(number, body, end_stream=True)
+        self.h2.send_headers(stream_id, [(":status", status), *headers])
+        self.h2.send_data(stream_id, body, end_stream=True)
         self.flush()
 
 
-def speaking(
-    behavior: Callable[[HostSide, h2.events.Event], object],
+def http2_script(
+    behavior: Callable[[Http2HostConnection, h2.events.Event], object],
     settings: Settings | None = None,
 ) -> Script:
     """Return a script that calls `behavior` for each event."""
@@ -62,7 +62,7 @@ def speaking(
         connection.prove()
         if not connection.buffer:
             connection.more()
-        host = HostSide(connection, settings or {})
+        host = Http2HostConnection(connection, settings or {})
         while True:
             for event in host.events():
                 behavior(host, event)

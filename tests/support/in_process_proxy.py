@@ -11,18 +11,18 @@ import pytest
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.features.apps.records import register
-from smartgw.features.apps.terms import read_terms
+from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.metering.data.extension import Metering
-from smartgw.proxy.app_rules import ruled
-from smartgw.proxy.auth.api_keys import ApiKey, digest_of, make_text
+from smartgw.proxy.app_rules import with_compiled_rules
+from smartgw.proxy.auth.api_keys import ApiKey, api_key_digest, format_api_key
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.exchange import Downstream, Exchange
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.http.heads import Bounds, parse_request
-from tests.support.cases.models import SETTINGS, Client, StillHost
+from tests.support.cases.models import SETTINGS, Client, IdleHost
 from tests.support.gateway import identity_of
 
 ADMITTED = "admitted"
@@ -44,14 +44,14 @@ class Clock:
         self._skipped += seconds
 
 
-class RecordingHost(StillHost):
+class RecordingHost(IdleHost):
     """A host that records the requests it is offered, and never responds."""
 
     def __init__(self) -> None:
         super().__init__(full=False)
         self.received: list[Exchange] = []
 
-    def take(self, exchange: Exchange) -> None:
+    def acquire(self, exchange: Exchange) -> None:
         self.received.append(exchange)
 
 
@@ -62,12 +62,12 @@ class InProcessProxy:
         loop = asyncio.get_running_loop()
         self.settings = Settings.model_validate(SETTINGS | settings)
         counters = Counters()
-        pools = Pools(self.settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
+        pools = Pools(self.settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda _: None)
         self.proxy = Proxy(self.settings, pools, counters, None)
         Metering(self.proxy, self.settings, random_key=bytes(32))
         self.authenticator = self.proxy.filters.callers
         self.host = RecordingHost()
-        pools.link = lambda host: self.host  # type: ignore[method-assign,assignment,return-value]
+        pools.pool_for = lambda host: self.host  # type: ignore[method-assign,assignment,return-value]
         self._verifier = ForwardVerifier(loop, counters, lambda _: None)
         self._table = RoutingTable(self.settings.base_domains, ())
         self._table.declare((), complete=True)
@@ -76,10 +76,10 @@ class InProcessProxy:
         self, app_id: str, tenant: str | None = None, rules: object = None, **terms: Any
     ) -> None:
         """Register or replace an app that has one host."""
-        app = register(app_id=app_id, tenant=tenant, terms=read_terms(terms))
+        app = register(app_id=app_id, tenant=tenant, terms=read_access_policy(terms))
         document = None if rules is None else json.dumps(rules).encode()
         update = AppUpdate(app_id, app_id.encode(), (), app.policy, document, tenant or "")
-        self._table.register([ruled(update)], ())
+        self._table.register([with_compiled_rules(update)], ())
         self._table.publish()
         key = identity_of(app_id).public_key
         host = HostUpdate(app_id, "http://127.0.0.1:1", key, (app_id,), 100, routed=True)
@@ -94,8 +94,8 @@ class InProcessProxy:
     def put_key(self, name: str, *apps: str, secret: str = "x", **fields: Any) -> str:
         """Create or replace an API key, and return its text."""
         key_id = key_id_of(name)
-        text = make_text(key_id, secret * 32)
-        self.authenticator.take_keys({key_id: ApiKey(key_id, digest_of(text), apps, **fields)})
+        text = format_api_key(key_id, secret * 32)
+        self.authenticator.update_keys({key_id: ApiKey(key_id, api_key_digest(text), apps, **fields)})
         return text
 
     def exchange(
@@ -109,7 +109,7 @@ class InProcessProxy:
     ) -> Exchange:
         """Return a request without a body that the proxy has not seen yet."""
         address = ClientAddress(ForwardedHeaders("c1", ()), self._verifier, b"http", client)
-        address.inside = inside
+        address.private = inside
         lines = [f"{request} HTTP/1.1", f"Host: {app_id}.apps.example"]
         lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
         head = parse_request("\r\n".join(lines).encode(), self.proxy.request_names, Bounds())

@@ -21,71 +21,71 @@ from tests.support.state_stores import BUCKET
 Backup = tuple[Any, list[bytes]]
 
 
-def ask(server: Nats, subject: str, question: bytes = b"") -> Any:
+def jetstream_request(server: Nats, subject: str, payload: bytes = b"") -> Any:
     """Send an API request on a new connection."""
 
-    async def asked() -> Any:
+    async def send_request() -> Any:
         client = await nats.connect(server.url, allow_reconnect=False)
         try:
-            return json.loads((await client.request(subject, question, timeout=PATIENCE)).data)
+            return json.loads((await client.request(subject, payload, timeout=PATIENCE)).data)
         finally:
             await client.close()
 
-    return asyncio.run(asked())
+    return asyncio.run(send_request())
 
 
-def messages(server: Nats) -> int:
+def count_messages(server: Nats) -> int:
     """Count the bucket's messages, including deleted keys and earlier revisions."""
-    return int(ask(server, jetstream.bucket_question(BUCKET))["state"]["messages"])
+    return int(jetstream_request(server, jetstream.bucket_info_subject(BUCKET))["state"]["messages"])
 
 
 async def back_up(client: Client, bucket: str) -> Backup:
     """Take a backup of a bucket."""
     inbox = client.new_inbox()
     chunks = await client.subscribe(inbox)
-    question = json.dumps({"deliver_subject": inbox}).encode()
+    payload = json.dumps({"deliver_subject": inbox}).encode()
     subject = f"$JS.API.STREAM.SNAPSHOT.{jetstream.stream(bucket)}"
-    begun = json.loads((await client.request(subject, question, timeout=PATIENCE)).data)
-    found: list[bytes] = []
+    snapshot_info = json.loads((await client.request(subject, payload, timeout=PATIENCE)).data)
+    data_chunks: list[bytes] = []
     while True:
         message = await chunks.next_msg(10)
         if not message.data:
-            return {"config": begun["config"], "state": begun["state"]}, found
-        found.append(message.data)
+            return {"config": snapshot_info["config"], "state": snapshot_info["state"]}, data_chunks
+        data_chunks.append(message.data)
         if message.reply:
             await client.publish(message.reply, b"")
 
 
-async def put_back(client: Client, bucket: str, backup: Backup) -> None:
+async def restore_bucket(client: Client, bucket: str, backup: Backup) -> None:
     """Delete the bucket, and restore it from a backup."""
     stream = jetstream.stream(bucket)
     await client.request(f"$JS.API.STREAM.DELETE.{stream}", b"", timeout=PATIENCE)
-    question = json.dumps(backup[0]).encode()
-    answer = await client.request(f"$JS.API.STREAM.RESTORE.{stream}", question, timeout=PATIENCE)
-    begun = json.loads(answer.data)
+    payload = json.dumps(backup[0]).encode()
+    response = await client.request(f"$JS.API.STREAM.RESTORE.{stream}", payload, timeout=PATIENCE)
+    snapshot_info = json.loads(response.data)
     for chunk in (*backup[1], b""):
-        answer = await client.request(begun["deliver_subject"], chunk, timeout=PATIENCE)
-    assert "error" not in json.loads(answer.data or b"{}")
+        response = await client.request(snapshot_info["deliver_subject"], chunk, timeout=PATIENCE)
+    assert "error" not in json.loads(response.data or b"{}")
 
 
 @contextlib.contextmanager
 def restored_from_backup(server: Nats, bucket: str) -> Iterator[None]:
     """Take a backup on entry and restore it on exit."""
 
-    async def taking() -> Backup:
+    async def take_backup() -> Backup:
         client = await nats.connect(server.url, allow_reconnect=False)
         try:
             return await back_up(client, bucket)
         finally:
             await client.close()
 
-    async def putting(backup: Backup) -> None:
+    async def restore_backup(backup: Backup) -> None:
         client = await nats.connect(server.url, allow_reconnect=False)
         try:
-            await put_back(client, bucket, backup)
+            await restore_bucket(client, bucket, backup)
         finally:
             await client.close()
 
-    backup = asyncio.run(taking())
+    backup = asyncio.run(take_backup())
     yield
-    asyncio.run(putting(backup))
+    asyncio.run(restore_backup(backup))

@@ -12,12 +12,12 @@ from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection, Request, Script, each
 
 MIB = 1 << 20
-BODY = 96 * MIB
-GROWTH = 2  # MiB
+LARGE_BODY_BYTES = 96 * MIB
+MAX_GROWTH_MIB = 2  # MiB
 BLOCK = bytes(256 << 10)
 
 
-class Peak:
+class PeakMemory:
     """Tracks a gateway's peak resident memory above a baseline during a `with` block."""
 
     def __init__(self, gateway: Gateway) -> None:
@@ -25,7 +25,7 @@ class Peak:
         self._done = threading.Event()
         self.growth = 0
 
-    def __enter__(self) -> Peak:
+    def __enter__(self) -> PeakMemory:
         self._base = self._gateway.rss()
         self._thread = threading.Thread(target=self._watch, daemon=True)
         self._thread.start()
@@ -46,17 +46,17 @@ def settled_growth(transfer: Callable[[], None], *gateways: Gateway) -> float:
     This is the minimum over three runs, because a process allocates a few MiB the first time it
     runs a code path, regardless of the body size.
     """
-    least = float("inf")
+    min_growth = float("inf")
     for _ in range(3):
-        with contextlib.ExitStack() as watching:
-            peaks = [watching.enter_context(Peak(gateway)) for gateway in gateways]
+        with contextlib.ExitStack() as stack:
+            peaks = [stack.enter_context(PeakMemory(gateway)) for gateway in gateways]
             transfer()
-        grown = [peak.growth / MIB for peak in peaks]
-        assert max(grown) < 5 * GROWTH, grown
-        least = min(least, max(grown))
-        if least < GROWTH:
+        growth_mib = [peak.growth / MIB for peak in peaks]
+        assert max(growth_mib) < 5 * MAX_GROWTH_MIB, growth_mib
+        min_growth = min(min_growth, max(growth_mib))
+        if min_growth < MAX_GROWTH_MIB:
             break
-    return least
+    return min_growth
 
 
 def sink_and_source(hold: threading.Event) -> Script:
@@ -73,14 +73,14 @@ def sink_and_source(hold: threading.Event) -> Script:
                 connection.send(BLOCK)
             return
         hold.wait(PATIENCE)
-        left = int(request.one("content-length"))
-        left -= len(connection.buffer)
+        remaining = int(request.one("content-length"))
+        remaining -= len(connection.buffer)
         connection.buffer.clear()
-        while left:
-            data = connection.socket.recv(min(left, 1 << 20))
+        while remaining:
+            data = connection.socket.recv(min(remaining, 1 << 20))
             if not data:
                 raise EOFError
-            left -= len(data)
+            remaining -= len(data)
         connection.reply(b"taken")
 
     return each(behavior)
@@ -91,13 +91,13 @@ def download(gateway: Gateway, host: Host, size: int, stall: float) -> None:
     with gateway.downstream(receive_buffer=64 << 10) as client:
         client.send(f"GET /{size} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         time.sleep(stall)
-        answer = client.final_head()
-        assert (answer.status, answer.one("content-length")) == (200, str(size))
-        left = size - len(client.buffer)
-        while left:
-            data = client.socket.recv(min(left, 1 << 20))
-            assert data, f"connection closed with {left} bytes remaining"
-            left -= len(data)
+        response = client.final_head()
+        assert (response.status, response.header("content-length")) == (200, str(size))
+        remaining = size - len(client.buffer)
+        while remaining:
+            data = client.socket.recv(min(remaining, 1 << 20))
+            assert data, f"connection closed with {remaining} bytes remaining"
+            remaining -= len(data)
 
 
 def upload(gateway: Gateway, host: Host, size: int) -> None:
@@ -108,10 +108,10 @@ def upload(gateway: Gateway, host: Host, size: int) -> None:
         )
         for _ in range(size // len(BLOCK)):
             client.send(BLOCK)
-        assert client.answer("POST").body == b"taken"
+        assert client.read_response("POST").body == b"taken"
 
 
-def upload_held(
+def upload_to_stalled_host(
     gateway: Gateway, host: Host, size: int, hold: threading.Event, stall: float
 ) -> None:
     """Upload `size` bytes to a `sink_and_source` host that first pauses for `stall` seconds."""

@@ -16,11 +16,11 @@ from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
-from smartgw.features.apps.records import RulesHead, RulesPart, cut, register
+from smartgw.features.apps.records import RulesHead, RulesPart, split_rules, register
 from smartgw.features.dns.records import ID_BYTES, part_name
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.worker.data_plane import ProcessConfig
-from smartgw.state.desired import Desired, Draft, KeyValueEntry, StateDifference
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry, StateDiff
 from smartgw.state.kinds import Record, encode, key_of
 from tests.support.servers import PATIENCE
 
@@ -42,14 +42,14 @@ class Answer(NamedTuple):
 
 def app_with_rules(app_id: str, tenant: str, rules: Mapping[str, Any], **app: Any) -> list[Record]:
     """Return the records of an app and its rules, and of a tenant that may reach loopback."""
-    first, *rest = cut(json.dumps(rules, separators=(",", ":")).encode())
+    first, *rest = split_rules(json.dumps(rules, separators=(",", ":")).encode())
     parts = [RulesPart(app_id, part_name(os.urandom(ID_BYTES)), content) for content in rest]
     head = RulesHead(app_id, first, tuple(part.name for part in parts))
     allowed = Tenant(tenant, networks=("127.0.0.0/8",))
     return [allowed, register(app_id=app_id, tenant=tenant, **app), *parts, head]
 
 
-def responding(text: str) -> dict[str, Any]:
+def static_response_rules(text: str) -> dict[str, Any]:
     """Return rules that answer every request with a text."""
     return {"plugins": [{"respond": {"status": 200, "body": text}}]}
 
@@ -60,20 +60,20 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-def data_plane(settings: Settings, listening: socket.socket) -> DataPlane:
+def data_plane(settings: Settings, listener: socket.socket) -> DataPlane:
     """Return a data plane in this process, with all features and one HTTP listener."""
-    listeners = [ListeningSocket(HTTP, "", listening)]
+    listeners = [ListeningSocket(HTTP, "", listener)]
     modules = tuple(feature.data for feature in feature_classes() if feature.data)
     return DataPlane(settings, listeners, ProcessConfig(modules=modules))
 
 
-def register_apps(plane: DataPlane, desired: Desired, difference: StateDifference) -> None:
+def register_apps(plane: DataPlane, state: ConfigState, diff: StateDiff) -> None:
     """Publish the apps that have changed in a state."""
     plane.register(
-        partial(routing_update, desired),
+        partial(routing_update, state),
         lambda: (),
-        changed_apps(difference),
-        linked_apps(difference),
+        changed_apps(diff),
+        linked_apps(diff),
     )
 
 
@@ -82,31 +82,31 @@ class LocalPlane:
 
     def __init__(self, plane: DataPlane, port: int) -> None:
         self.plane = plane
-        self.desired = Desired()
+        self.state = ConfigState()
         self._port = port
 
-    def store(self, *changes: list[Record]) -> StateDifference:
+    def store(self, *changes: list[Record]) -> StateDiff:
         """Advance the state by some atomic changes, without passing it to the data plane."""
-        draft = Draft(self.desired)
-        revision = self.desired.revision
+        draft = Draft(self.state)
+        revision = self.state.revision
         for change in changes:
             commit = revision + len(change)
             for record in change:
                 revision += 1
-                draft.take(KeyValueEntry(key_of(record), encode(record), revision, 0.0, commit))
-        self.desired, difference = draft.done(revision, "bucket")
-        return difference
+                draft.apply_entry(KeyValueEntry(key_of(record), encode(record), revision, 0.0, commit))
+        self.state, diff = draft.build(revision, "bucket")
+        return diff
 
     def write(self, *changes: list[Record]) -> None:
         """Pass some atomic changes to the data plane as one burst."""
-        difference = self.store(*changes)
-        register_apps(self.plane, self.desired, difference)
+        diff = self.store(*changes)
+        register_apps(self.plane, self.state, diff)
 
     async def apply(self, *changes: list[Record]) -> None:
         """Write changes, and wait until they are active."""
         self.write(*changes)
         async with asyncio.timeout(PATIENCE):
-            await self.plane.in_force()
+            await self.plane.wait_applied()
 
     async def get(self, app_id: str, path: str = "/") -> Answer:
         reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
@@ -124,15 +124,15 @@ async def local_plane(
 ) -> AsyncIterator[LocalPlane]:
     """Run a data plane that has loaded an empty state."""
     # This would tune the garbage collector of the test process.
-    monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        plane = data_plane(Settings.model_validate(SETTINGS | settings), listening)
+    monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        plane = data_plane(Settings.model_validate(SETTINGS | settings), listener)
         plane.local.start()
         try:
             plane.declare((), complete=True)
             await plane.local.listeners.accept()
-            made = LocalPlane(plane, listening.getsockname()[1])
-            await made.apply()
-            yield made
+            local = LocalPlane(plane, listener.getsockname()[1])
+            await local.apply()
+            yield local
         finally:
             await plane.local.stop()

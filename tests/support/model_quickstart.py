@@ -46,21 +46,21 @@ def follow_model_quickstart(demo: Demo, use_key: Callable[[str], None] = lambda 
     server = Upstream(_model)
     demo.ports["8000"] = str(server.port)
     try:
-        typed = [demo.type(line) for line in shell(read(PAGE))]
-        assert [code for code, _ in typed] == [0, 0, 0], typed
-        assert '"qwen-gpu" is internal' in typed[0][1]
-        key = typed[-1][1].split()[0]
+        results = [demo.type(line) for line in shell(read(PAGE))]
+        assert [code for code, _ in results] == [0, 0, 0], results
+        assert '"qwen-gpu" is internal' in results[0][1]
+        key = results[-1][1].split()[0]
         # Until the gateway has applied the catalog, it does not require a key.
-        wait_until(lambda: status("") == 401, within=60, what="a key is required")
-        wait_until(lambda: status(key) == 200, within=60, what="the model answers")
+        wait_until(lambda: status("") == 401, timeout=60, description="a key is required")
+        wait_until(lambda: status(key) == 200, timeout=60, description="the model answers")
         log = demo.folder / "background.log"
-        wait_until(lambda: "qwen-gpu is ready" in log.read_text(), within=60, what=log.read_text)
+        wait_until(lambda: "qwen-gpu is ready" in log.read_text(), timeout=60, description=log.read_text)
         use_key(key)
         assert status("sgw_wrong") == 401
         assert status(key, Host="qwen-gpu.smart-app.localhost") == 404
         for app in ("models", "qwen-gpu"):
             assert status(key, "/api/delete", Host=f"{app}.smart-app.localhost") == 404
         assert "catalog_bypassed" not in demo.type("./run smartgw status")[1]
-        wait_until(lambda: status(key, body=_COSTLY) == 429, within=60, what="the budget is spent")
+        wait_until(lambda: status(key, body=_COSTLY) == 429, timeout=60, description="the budget is spent")
     finally:
         server.close()

@@ -21,18 +21,18 @@ class PartitionableNats:
     def __init__(self) -> None:
         self.servers = [Nats(jetstream=True) for _ in range(3)]
         ports = [free_port() for _ in self.servers]
-        self._wires = [Wire(("127.0.0.1", port)) for port in ports]
-        relayed = [wire.port for wire in self._wires]
+        self._relays = [Wire(("127.0.0.1", port)) for port in ports]
+        relayed = [wire.port for wire in self._relays]
         routes = (relayed[1:], [relayed[0], ports[2]], [relayed[0], ports[1]])
         # Servers also dial the routes that they learn from each other, which would bypass the
         # relays. So each one advertises a port where nothing listens.
-        nowhere = free_port()
+        unused_port = free_port()
         for number, server in enumerate(self.servers):
             urls = ", ".join(f'"nats-route://127.0.0.1:{port}"' for port in routes[number])
             server.configure(
                 f"server_name: n{number}\n"
                 f'cluster {{ name: tests, listen: "127.0.0.1:{ports[number]}", routes: [{urls}], '
-                f'advertise: "127.0.0.1:{nowhere}", pool_size: -1 }}'
+                f'advertise: "127.0.0.1:{unused_port}", pool_size: -1 }}'
             )
 
     def start(self) -> Self:
@@ -44,18 +44,18 @@ class PartitionableNats:
 
     def isolate_first(self) -> None:
         """Silently discard all traffic between n0 and the others. Clients still reach n0."""
-        for wire in self._wires:
+        for wire in self._relays:
             wire.set("hang")
 
     def heal(self) -> None:
-        for wire in self._wires:
+        for wire in self._relays:
             wire.set("reset")
             wire.set("pass")
 
     def stop(self) -> None:
         for server in self.servers:
             server.stop()
-        for wire in self._wires:
+        for wire in self._relays:
             wire.close()
 
 
@@ -68,8 +68,8 @@ class SidecarWithServers(Sidecar):
 
     def command(self) -> list[str]:
         command = super().command()
-        at = command.index("--nats")
-        command[at : at + 2] = [part for url in self._servers for part in ("--nats", url)]
+        index = command.index("--nats")
+        command[index : index + 2] = [part for url in self._servers for part in ("--nats", url)]
         return command
 
 
@@ -97,7 +97,7 @@ class Traffic:
             for hostname in self._hostnames:
                 for method in ("GET", "POST"):
                     try:
-                        self.results[self._gateway.ask(hostname, "/", method).status] += 1
+                        self.results[self._gateway.request(hostname, "/", method).status] += 1
                     except Exception as error:
                         self.results[repr(error)] += 1
 
@@ -112,7 +112,7 @@ def fully_redundant(gateway: Gateway) -> bool:
     """Return whether the gateway sees three working servers and three current replicas."""
     nats = nats_status(gateway)
     servers = [server["state"] for server in nats["servers"]]
-    replicas = [one["state"] for bucket in nats["buckets"][:1] for one in bucket["replicas"]]
+    replicas = [replica["state"] for bucket in nats["buckets"][:1] for replica in bucket["replicas"]]
     return servers == ["up"] * 3 and sorted(replicas) == ["current", "current", "leader"]
 
 

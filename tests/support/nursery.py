@@ -21,18 +21,18 @@ from typing import Any
 
 from tests.support.paths import REPO
 
-_BEFORE_IMPORTS = ("PYTHON", "LD_", "SMARTGW_NATIVE")
+_STARTUP_ENV_PREFIXES = ("PYTHON", "LD_", "SMARTGW_NATIVE")
 """Prefixes of environment variables that are read at interpreter startup or import time. A program
 that changes any of them needs a new interpreter.
 """
 
 
-def _decisive() -> dict[str, str]:
-    names = (name for name in os.environ if name.startswith(_BEFORE_IMPORTS))
+def _startup_environment() -> dict[str, str]:
+    names = (name for name in os.environ if name.startswith(_STARTUP_ENV_PREFIXES))
     return {name: os.environ[name] for name in names if not name.startswith("PYTEST")}
 
 
-_MADE_WITH = _decisive()
+_INITIAL_ENVIRONMENT = _startup_environment()
 
 
 def measuring_coverage() -> bool:
@@ -43,29 +43,29 @@ def measuring_coverage() -> bool:
 def disable_compiled_modules() -> None:
     """Make all later programs run from source. Call this before starting any program."""
     os.environ["SMARTGW_NATIVE"] = "off"
-    _MADE_WITH["SMARTGW_NATIVE"] = "off"
+    _INITIAL_ENVIRONMENT["SMARTGW_NATIVE"] = "off"
 
 
-def takes(command: Sequence[str]) -> bool:
+def can_fork(command: Sequence[str]) -> bool:
     """Return whether the command can run in a fork instead of a new interpreter."""
     python, *module = command[:3]
     return (
         (python, module[:1]) == (sys.executable, ["-m"])
         and module[1].partition(".")[0] in ("smartgw", "tests")
-        and _decisive() == _MADE_WITH
+        and _startup_environment() == _INITIAL_ENVIRONMENT
     )
 
 
-class Nursery:
+class ForkServer:
     """The fork server process. It exits with the test process."""
 
     def __init__(self) -> None:
-        self._asking = threading.Lock()
-        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+        self._request_lock = threading.Lock()
+        self._socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_socket:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "tests.support.nursery"],
-                stdin=theirs.fileno(),
+                stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 start_new_session=True,
                 cwd=REPO,
@@ -81,38 +81,38 @@ class Nursery:
         env: Mapping[str, str] | None = None,
     ) -> int:
         """Start a program that writes to these descriptors, and return its PID."""
-        wanted = {"command": list(command), "imported": takes(command)}
-        where = {"cwd": str(cwd or os.getcwd()), "env": dict(os.environ if env is None else env)}
-        return self.ask({**wanted, **where}, output, errors)
+        spec = {"command": list(command), "imported": can_fork(command)}
+        context = {"cwd": str(cwd or os.getcwd()), "env": dict(os.environ if env is None else env)}
+        return self.query({**spec, **context}, output, errors)
 
-    def ask(self, question: dict[str, Any], *files: int) -> int:
+    def query(self, message: dict[str, Any], *files: int) -> int:
         """Send a request to the fork server and return its reply."""
-        with self._asking:
-            socket.send_fds(self._socket, [json.dumps(question).encode()], files)
+        with self._request_lock:
+            socket.send_fds(self._socket, [json.dumps(message).encode()], files)
             return int(self._socket.recv(64))
 
 
-_first = threading.Lock()
+_startup_lock = threading.Lock()
 
 
-def nursery() -> Nursery:
+def nursery() -> ForkServer:
     """Return this process's fork server, starting it on first use."""
-    with _first:
+    with _startup_lock:
         return _nursery()
 
 
 @functools.cache
-def _nursery() -> Nursery:
-    return Nursery()
+def _nursery() -> ForkServer:
+    return ForkServer()
 
 
-class Forked:
+class ForkedProcess:
     """A forked program, with the subset of the Popen interface that the server classes use."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._end = os.pidfd_open(pid)
+        self._pidfd = os.pidfd_open(pid)
 
     def poll(self) -> int | None:
         """Return the exit code, or None if the program is still running."""
@@ -131,14 +131,14 @@ class Forked:
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
 
-    def send_signal(self, number: signal.Signals) -> None:
+    def send_signal(self, signum: signal.Signals) -> None:
         if self.poll() is None:
-            os.kill(self.pid, number)
+            os.kill(self.pid, signum)
 
     def _wait(self, timeout: float | None) -> int | None:
-        if self.returncode is None and select.select([self._end], [], [], timeout)[0]:
-            self.returncode = nursery().ask({"ended": self.pid})
-            os.close(self._end)
+        if self.returncode is None and select.select([self._pidfd], [], [], timeout)[0]:
+            self.returncode = nursery().query({"ended": self.pid})
+            os.close(self._pidfd)
         return self.returncode
 
 
@@ -181,26 +181,26 @@ def main() -> None:
             current.save()
         os.register_at_fork(after_in_child=_save_coverage_on_signal)
     tempfile.tempdir = None  # Each program determines its own temporary directory.
-    asked = socket.socket(fileno=os.dup(0))
+    control_socket = socket.socket(fileno=os.dup(0))
     while True:
-        text, files, _, _ = socket.recv_fds(asked, 1 << 20, 2)
+        text, files, _, _ = socket.recv_fds(control_socket, 1 << 20, 2)
         if not text:
             return
-        question = json.loads(text)
-        if "ended" in question:
-            answer = os.waitstatus_to_exitcode(os.waitpid(question["ended"], 0)[1])
-            asked.send(b"%d" % answer)
+        message = json.loads(text)
+        if "ended" in message:
+            reply = os.waitstatus_to_exitcode(os.waitpid(message["ended"], 0)[1])
+            control_socket.send(b"%d" % reply)
         else:
-            os.chdir(question["cwd"])
+            os.chdir(message["cwd"])
             output, errors = files
-            answer = forks.start(
-                question["command"],
-                question["env"],
+            reply = forks.start(
+                message["command"],
+                message["env"],
                 output,
                 errors=errors,
-                imported=question["imported"],
+                imported=message["imported"],
             )
-            asked.send(b"%d" % answer)
+            control_socket.send(b"%d" % reply)
         for file in files:
             os.close(file)
 

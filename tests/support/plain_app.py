@@ -21,8 +21,8 @@ from tests.support.gateway import wait_until
 from tests.support.programs import Program
 from tests.support.servers import free_port
 
-PIECE = bytes(range(256)) * 1024
-UPLOAD = 3 * len(PIECE)
+UPLOAD_CHUNK = bytes(range(256)) * 1024
+UPLOAD_BYTES = 3 * len(UPLOAD_CHUNK)
 
 
 async def _hello(request: web.Request) -> web.Response:
@@ -31,8 +31,8 @@ async def _hello(request: web.Request) -> web.Response:
 
 async def _upload(request: web.Request) -> web.Response:
     digest = hashlib.sha256()
-    async for piece in request.content.iter_any():
-        digest.update(piece)
+    async for chunk in request.content.iter_any():
+        digest.update(chunk)
     return web.json_response({"sha256": digest.hexdigest()})
 
 
@@ -44,7 +44,7 @@ async def _echo(request: web.Request) -> web.WebSocketResponse:
     return socket
 
 
-class OwnApp:
+class PlainApp:
     """Runs the app in a separate process during a `with` block, on `port` or a free port."""
 
     def __init__(self, name: str, port: int | None = None) -> None:
@@ -56,7 +56,7 @@ class OwnApp:
         self._process = Program(
             [sys.executable, "-m", "tests.support.plain_app", str(self.port), self.name]
         )
-        wait_until(lambda: is_open(f"127.0.0.1:{self.port}"), within=60)
+        wait_until(lambda: is_open(f"127.0.0.1:{self.port}"), timeout=60)
         return self
 
     def __exit__(
@@ -69,33 +69,33 @@ class OwnApp:
         self._process.communicate()
 
 
-async def use(url: str, hostname: str, name: str) -> Mapping[str, Any]:
+async def exercise_app(url: str, hostname: str, name: str) -> Mapping[str, Any]:
     """Exercise every endpoint of the app and return the results, with True for each success."""
-    upload = hashlib.sha256(PIECE * 3).hexdigest()
+    upload = hashlib.sha256(UPLOAD_CHUNK * 3).hexdigest()
 
-    async def pieces() -> Any:
+    async def chunks() -> Any:
         for _ in range(3):
-            yield PIECE
+            yield UPLOAD_CHUNK
             await asyncio.sleep(0)
 
-    fields = {"Host": hostname}
-    async with ClientSession(headers=fields, timeout=ClientTimeout(30)) as session:
-        found: dict[str, Any] = {}
-        async with session.get(f"{url}/") as answer:
-            found["GET"] = (await answer.text()) == f"{name}: GET" or answer.status
-            found["limit"] = answer.headers.get("X-RateLimit-Limit")
-        async with session.post(f"{url}/", data={"a": "b"}) as answer:
-            found["POST"] = (await answer.text()) == f"{name}: POST" or answer.status
-        async with session.put(f"{url}/upload", data=pieces()) as answer:
-            told = await answer.text()
-            found["upload"] = answer.status == 200 and json.loads(told)["sha256"] == upload
+    headers = {"Host": hostname}
+    async with ClientSession(headers=headers, timeout=ClientTimeout(30)) as session:
+        results: dict[str, Any] = {}
+        async with session.get(f"{url}/") as response:
+            results["GET"] = (await response.text()) == f"{name}: GET" or response.status
+            results["limit"] = response.headers.get("X-RateLimit-Limit")
+        async with session.post(f"{url}/", data={"a": "b"}) as response:
+            results["POST"] = (await response.text()) == f"{name}: POST" or response.status
+        async with session.put(f"{url}/upload", data=chunks()) as response:
+            page_text = await response.text()
+            results["upload"] = response.status == 200 and json.loads(page_text)["sha256"] == upload
         async with session.ws_connect(f"{url}/ws") as socket:
             await socket.send_str("hello")
-            found["WebSocket"] = (await socket.receive_str()) == f"{name}: hello"
-    return found
+            results["WebSocket"] = (await socket.receive_str()) == f"{name}: hello"
+    return results
 
 
-USED: Mapping[str, Any] = {
+EXPECTED_APP_RESULTS: Mapping[str, Any] = {
     "GET": True,
     "POST": True,
     "upload": True,

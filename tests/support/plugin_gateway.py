@@ -12,7 +12,7 @@ from tests.support.gateway import Cluster, Gateway, Host
 from tests.support.servers import Nats
 from tests.support.upstreams import Script, serve
 
-BAD = {
+FAILING_PLUGINS = {
     "sleep": "import time\ndef before_request(request): time.sleep(9)",
     "loop": "def before_request(request):\n while True: pass",
     "deaf": (
@@ -31,21 +31,21 @@ BAD = {
 """Python plugins that each fail in a different way, by name. The last file is missing."""
 
 
-class Plugged:
+class PluginGateway:
     """A gateway for plugin tests. `plugin_dir` holds the Python plugins."""
 
     def __init__(
         self, folder: Path, settings: dict[str, Any] | None = None, *, timeout: float = 5.0
     ) -> None:
-        self.files = folder / "plugins"
-        self.files.mkdir()
+        self.plugin_dir = folder / "plugins"
+        self.plugin_dir.mkdir()
         self.log = folder / "access.log"
         self._nats = Nats(jetstream=True).start()
         self._cluster = Cluster(nats=self._nats, enrolled=60)
         # Use a long timeout, so that a busy machine is not mistaken for a slow plugin.
-        plugins = {"dir": str(self.files), "timeout": timeout}
-        own = {"plugins": plugins, "log": {"access": str(self.log)}}
-        self.gateway: Gateway = self._cluster.gateway({**own, **(settings or {})})
+        plugins = {"dir": str(self.plugin_dir), "timeout": timeout}
+        base_settings = {"plugins": plugins, "log": {"access": str(self.log)}}
+        self.gateway: Gateway = self._cluster.gateway({**base_settings, **(settings or {})})
         self._apps = count()
 
     def __enter__(self) -> Self:
@@ -67,21 +67,21 @@ class Plugged:
         self.put(app, "/rules", {"plugins": rules} if isinstance(rules, list) else rules)
         return self._cluster.host(script, app)
 
-    def bad_app(self, name: str, **settings: object) -> Host:
+    def app_with_failing_plugin(self, name: str, **settings: object) -> Host:
         """Create an app that uses one of the `FAILING_PLUGINS`, and return its host."""
-        file = self.files / f"{name}.py"
-        file.write_text(BAD[name])
+        file = self.plugin_dir / f"{name}.py"
+        file.write_text(FAILING_PLUGINS[name])
         host = self.app([{"python": {"file": file.name, **settings}}])
-        if not BAD[name]:
+        if not FAILING_PLUGINS[name]:
             # Break the file only now, because the gateway rejects rules with a missing plugin.
             file.unlink()
         return host
 
     def put(self, app: str, path: str, body: object) -> None:
         """Write one of an app's records through the API."""
-        status, answer = self.gateway.internal(f"/api/v3/apps/{app}{path}", "PUT", body)
-        assert status in (200, 201), answer
+        status, response_body = self.gateway.internal(f"/api/v3/apps/{app}{path}", "PUT", body)
+        assert status in (200, 201), response_body
 
-    def reason(self, answer: bytes) -> str:
+    def reason(self, response_body: bytes) -> str:
         """Return the reason in a gateway error response."""
-        return str(json.loads(answer)["error"]["reason"])
+        return str(json.loads(response_body)["error"]["reason"])

@@ -50,7 +50,7 @@ class PolicyGateway(Gateway):
         return [sys.executable, "-m", "tests.support.policy_gateway", str(self.policies), *rest]
 
 
-def policies_of(apps: Mapping[str, Mapping[str, Any]]) -> dict[str, AppPolicy]:
+def parse_policies(apps: Mapping[str, Mapping[str, Any]]) -> dict[str, AppPolicy]:
     """Parse JSON policies, keyed by app ID."""
     return {
         app: AppPolicy(
@@ -71,9 +71,9 @@ def policies_of(apps: Mapping[str, Mapping[str, Any]]) -> dict[str, AppPolicy]:
 
 def main(path: str, *argv: str) -> int:
     """Run the gateway with these policies attached to the routes."""
-    told = json.loads(Path(path).read_text())
-    policies = policies_of(told["apps"])
-    other = {name.encode(): of.encode() for name, of in told["hostnames"].items()}
+    document = json.loads(Path(path).read_text())
+    policies = parse_policies(document["apps"])
+    aliases = {name.encode(): target.encode() for name, target in document["hostnames"].items()}
 
     def route(
         app_id: str,
@@ -86,19 +86,19 @@ def main(path: str, *argv: str) -> int:
         policy = policies.get(app_id, DEFAULT_POLICY)
         return VirtualHost(app_id, hosts, shares, policy, drained, *rest)
 
-    def snapshot(**named: Any) -> Snapshot:
-        if not named:
+    def snapshot(**kwargs: Any) -> Snapshot:
+        if not kwargs:
             return Snapshot()
-        labels, hostnames, bases = named.pop("labels"), named.pop("hostnames"), named["bases"]
-        some_labels, some_hostnames = labels.edit(), hostnames.edit()
-        for name, of in other.items():
+        labels, hostnames, bases = kwargs.pop("labels"), kwargs.pop("hostnames"), kwargs["bases"]
+        label_editor, hostname_editor = labels.edit(), hostnames.edit()
+        for name, target in aliases.items():
             label, _, base = name.partition(b".")
-            app = labels.get(of.partition(b".")[0])
+            app = labels.get(target.partition(b".")[0])
             if app is not None and base in bases:
-                some_labels.put(label, app)
+                label_editor.put(label, app)
             elif app is not None:
-                some_hostnames.put(name, app)
-        return Snapshot(some_labels.done(), some_hostnames.done(), **named)
+                hostname_editor.put(name, app)
+        return Snapshot(label_editor.done(), hostname_editor.done(), **kwargs)
 
     # Patch the Python module that constructs them, because compiled code cannot be patched.
     vars(table).update(VirtualHost=route, Snapshot=snapshot)

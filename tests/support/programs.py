@@ -7,14 +7,14 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.support.nursery import Forked, nursery
+from tests.support.nursery import ForkedProcess, nursery
 from tests.support.process_logs import ProcessLog
 from tests.support.servers import PATIENCE
 
 SMARTGW = (sys.executable, "-m", "smartgw")
 
 
-class Program(Forked):
+class Program(ForkedProcess):
     """A program that exits with the test process."""
 
     def __init__(
@@ -24,14 +24,14 @@ class Program(Forked):
         cwd: Path | None = None,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        output, end = os.pipe()
+        output, write_end = os.pipe()
         self.stdout = os.fdopen(output, encoding="utf-8")
         self._errors = os.memfd_create("errors")
         self._checked_log = ProcessLog(" ".join(command), Path("/proc/self/fd"), str(self._errors))
         try:
-            super().__init__(nursery().start(command, end, self._errors, cwd=cwd, env=env))
+            super().__init__(nursery().start(command, write_end, self._errors, cwd=cwd, env=env))
         finally:
-            os.close(end)
+            os.close(write_end)
 
     @property
     def errors(self) -> str:
@@ -45,9 +45,9 @@ class Program(Forked):
         self.wait(timeout)
         if self.stdout.closed:
             return "", ""
-        said = self.stdout.read(), self.errors
+        captured = self.stdout.read(), self.errors
         self.close()
-        return said
+        return captured
 
     def close(self) -> None:
         """Close the program's output streams."""
@@ -56,8 +56,8 @@ class Program(Forked):
         os.close(self._errors)
 
 
-def run(*words: str) -> tuple[int, str, str]:
+def run(*args: str) -> tuple[int, str, str]:
     """Run `smartgw` with these arguments and return its exit code, stdout and stderr."""
-    program = Program([*SMARTGW, *words])
+    program = Program([*SMARTGW, *args])
     output, errors = program.communicate(PATIENCE)
     return program.wait(), output, errors

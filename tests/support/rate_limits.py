@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tests.support.gateway import Gateway
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 
 _callers = iter(range(1, 250))
 
@@ -15,33 +15,33 @@ def new_caller() -> str:
     return f"X-Forwarded-For: 192.0.2.{next(_callers)}"
 
 
-def numbers(answer: Answer) -> tuple[int, int, int]:
+def rate_limit_values(response: RawResponse) -> tuple[int, int, int]:
     """Return the limit, remaining and reset values, checking that all headers of 6.2 agree."""
-    limit, left, reset = (
-        int(answer.one(f"x-ratelimit-{name}")) for name in ("limit", "remaining", "reset")
+    limit, remaining, reset = (
+        int(response.header(f"x-ratelimit-{name}")) for name in ("limit", "remaining", "reset")
     )
-    policy = re.fullmatch(r'"([a-z]+)";q=(\d+);w=(\d+)', answer.one("ratelimit-policy"))
-    state = re.fullmatch(r'"([a-z]+)";r=(\d+);t=(\d+)', answer.one("ratelimit"))
+    policy = re.fullmatch(r'"([a-z]+)";q=(\d+);w=(\d+)', response.header("ratelimit-policy"))
+    state = re.fullmatch(r'"([a-z]+)";r=(\d+);t=(\d+)', response.header("ratelimit"))
     assert policy is not None
     assert state is not None
     assert policy[1] == state[1]
     assert int(policy[2]) == limit
-    assert (int(state[2]), int(state[3])) == (left, reset)
+    assert (int(state[2]), int(state[3])) == (remaining, reset)
     assert 0 <= reset <= int(policy[3])
-    return limit, left, reset
+    return limit, remaining, reset
 
 
-def ask(gateway: Gateway, hostname: str, *fields: str, count: int = 1) -> list[Answer]:
+def send_gets(gateway: Gateway, hostname: str, *headers: str, count: int = 1) -> list[RawResponse]:
     """Send `count` GET requests on one connection."""
-    lines = "".join(f"{field}\r\n" for field in fields)
+    lines = "".join(f"{header}\r\n" for header in headers)
     request = f"GET / HTTP/1.1\r\nHost: {hostname}\r\n{lines}\r\n".encode()
-    answers = []
+    responses = []
     with gateway.downstream() as client:
         for _ in range(count):
             client.send(request)
-            answers.append(client.answer())
-    return answers
+            responses.append(client.read_response())
+    return responses
 
 
-def statuses(answers: list[Answer]) -> list[int]:
-    return [answer.status for answer in answers]
+def statuses(responses: list[RawResponse]) -> list[int]:
+    return [response.status for response in responses]

@@ -20,52 +20,52 @@ from typing import Literal, Self
 from tests.support.servers import PATIENCE
 
 Framing = Literal["none", "length", "chunked", "close", "upgrade"]
-Fields = list[tuple[bytes, bytes]]
+HeaderList = list[tuple[bytes, bytes]]
 
 
-class BadAnswer(Exception):
+class InvalidResponse(Exception):
     """The received data is not a valid HTTP/1 response."""
 
 
 @dataclass(slots=True)
-class Answer:
+class RawResponse:
     """A final response, or an interim response with an empty body."""
 
     status: int
     reason: bytes
-    fields: Fields
+    headers: HeaderList
     head: bytes
     framing: Framing = "none"
     body: bytes = b""
-    trailers: Fields = field(default_factory=list)
-    interim: list[Answer] = field(default_factory=list)
+    trailers: HeaderList = field(default_factory=list)
+    interim: list[RawResponse] = field(default_factory=list)
     complete: bool = False
 
-    def all(self, name: str) -> list[bytes]:
+    def header_values(self, name: str) -> list[bytes]:
         """Return all values of a header in order. The name is case-insensitive."""
-        wanted = name.lower().encode()
-        return [value for key, value in self.fields if key.lower() == wanted]
+        lowercase_name = name.lower().encode()
+        return [value for key, value in self.headers if key.lower() == lowercase_name]
 
-    def one(self, name: str) -> str:
+    def header(self, name: str) -> str:
         """Return the value of a header that appears at most once, or "" if it is absent."""
-        values = self.all(name)
+        values = self.header_values(name)
         assert len(values) < 2, f"{name} appears {len(values)} times"
         return values[0].decode("latin1") if values else ""
 
 
-def parse_head(head: bytes) -> Answer:
+def parse_head(head: bytes) -> RawResponse:
     """Parse a status line and headers. The terminating blank line is optional."""
     lines = head.removesuffix(b"\r\n\r\n").split(b"\r\n")
     match = re.fullmatch(rb"HTTP/1\.[01] (\d{3})(?: ([^\r\n]*))?", lines[0])
     if match is None:
-        raise BadAnswer(f"status line {lines[0][:80]!r}")
-    fields: Fields = []
+        raise InvalidResponse(f"status line {lines[0][:80]!r}")
+    headers: HeaderList = []
     for line in lines[1:]:
         name, colon, value = line.partition(b":")
         if not colon or not re.fullmatch(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+", name):
-            raise BadAnswer(f"field line {line[:80]!r}")
-        fields.append((name, value.strip(b" \t")))
-    return Answer(int(match[1]), match[2] or b"", fields, head)
+            raise InvalidResponse(f"field line {line[:80]!r}")
+        headers.append((name, value.strip(b" \t")))
+    return RawResponse(int(match[1]), match[2] or b"", headers, head)
 
 
 class Downstream:
@@ -92,7 +92,7 @@ class Downstream:
             raise
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.buffer = bytearray()
-        self.got = bytearray()
+        self.received = bytearray()
         self.ended: Literal["", "fin", "reset"] = ""
 
     def __enter__(self) -> Self:
@@ -137,32 +137,32 @@ class Downstream:
             self.ended = "fin"
             return False
         self.buffer += data
-        self.got += data
+        self.received += data
         return True
 
-    def readable(self, within: float) -> bool:
+    def readable(self, timeout: float) -> bool:
         """Return whether data or EOF is available within the timeout."""
-        return bool(self.buffer) or bool(select.select([self.socket], [], [], within)[0])
+        return bool(self.buffer) or bool(select.select([self.socket], [], [], timeout)[0])
 
-    def closed(self, within: float = PATIENCE) -> bool:
+    def closed(self, timeout: float = PATIENCE) -> bool:
         """Return whether the peer closes within the timeout, buffering any data it sends."""
-        until = time.monotonic() + within
-        before = self.socket.gettimeout()
+        deadline = time.monotonic() + timeout
+        previous_timeout = self.socket.gettimeout()
         try:
             while not self.ended:
-                left = until - time.monotonic()
-                if left <= 0:
+                remaining = deadline - time.monotonic()
+                if remaining <= 0:
                     return False
-                self.socket.settimeout(left)
+                self.socket.settimeout(remaining)
                 try:
                     self.receive()
                 except TimeoutError:
                     return False
         finally:
-            self.socket.settimeout(before)
+            self.socket.settimeout(previous_timeout)
         return True
 
-    def rest(self) -> bytes:
+    def read_to_end(self) -> bytes:
         """Read until the peer closes the connection."""
         while self.receive():
             pass
@@ -170,7 +170,7 @@ class Downstream:
         self.buffer.clear()
         return data
 
-    def take(self, count: int) -> bytes:
+    def read_exactly(self, count: int) -> bytes:
         """Read `count` bytes, or fewer if the peer closes first."""
         while len(self.buffer) < count and self.receive():
             pass
@@ -178,100 +178,100 @@ class Downstream:
         del self.buffer[:count]
         return data
 
-    def until(self, mark: bytes) -> bytes | None:
+    def read_until(self, delimiter: bytes) -> bytes | None:
         """Read up to and including `delimiter`. Return None if the peer closes first."""
-        while (end := self.buffer.find(mark)) < 0:
+        while (end := self.buffer.find(delimiter)) < 0:
             if not self.receive():
                 return None
-        data = bytes(self.buffer[: end + len(mark)])
-        del self.buffer[: end + len(mark)]
+        data = bytes(self.buffer[: end + len(delimiter)])
+        del self.buffer[: end + len(delimiter)]
         return data
 
-    def head(self) -> Answer:
+    def head(self) -> RawResponse:
         """Read the next interim or final head. Raises InvalidResponse if none arrives."""
-        head = self.until(b"\r\n\r\n")
+        head = self.read_until(b"\r\n\r\n")
         if head is None:
-            raise BadAnswer(f"ended ({self.ended}) in the head: {bytes(self.buffer[:200])!r}")
+            raise InvalidResponse(f"ended ({self.ended}) in the head: {bytes(self.buffer[:200])!r}")
         return parse_head(head)
 
-    def answer(self, method: str = "GET") -> Answer:
+    def read_response(self, method: str = "GET") -> RawResponse:
         """Read the next final response and its body, collecting interim responses in `.interim`."""
-        answer = self.final_head(method)
-        if answer.framing == "length":
-            length = int(answer.one("content-length"))
-            answer.body = self.take(length)
-            answer.complete = len(answer.body) == length
-        elif answer.framing == "chunked":
-            answer.complete = self._chunked(answer)
-        elif answer.framing == "close":
-            answer.body = self.rest()
-            answer.complete = self.ended == "fin"
+        read_response = self.final_head(method)
+        if read_response.framing == "length":
+            length = int(read_response.header("content-length"))
+            read_response.body = self.read_exactly(length)
+            read_response.complete = len(read_response.body) == length
+        elif read_response.framing == "chunked":
+            read_response.complete = self._read_chunked_body(read_response)
+        elif read_response.framing == "close":
+            read_response.body = self.read_to_end()
+            read_response.complete = self.ended == "fin"
         else:
-            answer.complete = True
-        return answer
+            read_response.complete = True
+        return read_response
 
-    def final_head(self, method: str = "GET") -> Answer:
+    def final_head(self, method: str = "GET") -> RawResponse:
         """Read the next final head and determine the body framing (RFC 9112 6.3)."""
-        interim: list[Answer] = []
-        answer = self.head()
-        while answer.status < 200 and answer.status != 101:
-            interim.append(answer)
-            answer = self.head()
-        answer.interim = interim
-        coding, length = answer.all("transfer-encoding"), answer.all("content-length")
+        interim: list[RawResponse] = []
+        response = self.head()
+        while response.status < 200 and response.status != 101:
+            interim.append(response)
+            response = self.head()
+        response.interim = interim
+        coding, length = response.header_values("transfer-encoding"), response.header_values("content-length")
         if coding and length:
-            raise BadAnswer("both Content-Length and Transfer-Encoding")
-        if answer.status == 101:
-            answer.framing = "upgrade"
-        elif method == "HEAD" or answer.status in (204, 304):
-            answer.framing = "none"
+            raise InvalidResponse("both Content-Length and Transfer-Encoding")
+        if response.status == 101:
+            response.framing = "upgrade"
+        elif method == "HEAD" or response.status in (204, 304):
+            response.framing = "none"
         elif coding:
             if coding != [b"chunked"]:
-                raise BadAnswer(f"Transfer-Encoding {coding!r}")
-            answer.framing = "chunked"
+                raise InvalidResponse(f"Transfer-Encoding {coding!r}")
+            response.framing = "chunked"
         elif length:
             if len(length) > 1 or not length[0].isdigit():
-                raise BadAnswer(f"Content-Length {length!r}")
-            answer.framing = "length"
+                raise InvalidResponse(f"Content-Length {length!r}")
+            response.framing = "length"
         else:
-            answer.framing = "close"
-        return answer
+            response.framing = "close"
+        return response
 
     def chunk(self) -> bytes | None:
         """Read a chunk. Return b"" for the last chunk (trailers unread), or None if truncated."""
-        line = self.until(b"\r\n")
+        line = self.read_until(b"\r\n")
         if line is None:
             return None
         size = line[:-2].split(b";")[0]
         if not re.fullmatch(rb"[0-9A-Fa-f]{1,16}", size):
-            raise BadAnswer(f"chunk size {size[:40]!r}")
+            raise InvalidResponse(f"chunk size {size[:40]!r}")
         count = int(size, 16)
         if count == 0:
             return b""
-        data = self.take(count + 2)
+        data = self.read_exactly(count + 2)
         if len(data) < count + 2:
             return None
         if data[-2:] != b"\r\n":
-            raise BadAnswer("chunk end")
+            raise InvalidResponse("chunk end")
         return data[:-2]
 
-    def trailers(self) -> Fields | None:
+    def trailers(self) -> HeaderList | None:
         """Read the trailer section after the last chunk. Return None if it is truncated."""
-        fields: Fields = []
-        while (line := self.until(b"\r\n")) is not None:
+        headers: HeaderList = []
+        while (line := self.read_until(b"\r\n")) is not None:
             if line == b"\r\n":
-                return fields
+                return headers
             name, _, value = line[:-2].partition(b":")
-            fields.append((name, value.strip(b" \t")))
+            headers.append((name, value.strip(b" \t")))
         return None
 
-    def _chunked(self, answer: Answer) -> bool:
+    def _read_chunked_body(self, response: RawResponse) -> bool:
         parts: list[bytes] = []
         while data := self.chunk():
             parts.append(data)
-        answer.body = b"".join(parts)
+        response.body = b"".join(parts)
         if data is None:
             return False
         trailers = self.trailers()
-        answer.trailers = trailers or []
+        response.trailers = trailers or []
         return trailers is not None

@@ -21,7 +21,7 @@ from smartgw_hosts import pinned_tls
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import identity_of
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 
 ASKED = bytes(range(16))
 
@@ -74,7 +74,7 @@ def entry(
 def list_text(*clusters: dict[str, Any], **switches: bool) -> bytes:
     """Serialize a cluster list as the directory serves it."""
     text = json.dumps({"clusters": clusters, **switches}).encode()
-    parse(text, by_hand=True)
+    parse(text, strict=True)
     return text
 
 
@@ -121,7 +121,7 @@ class Forwarder:
         self.ring = Keyring(sender, (mine,), {receiver: (theirs.public_key,)})
         self.client = Downstream(address)
         if tls:
-            self.client.socket = pinned_tls.sending().wrap_socket(self.client.socket)
+            self.client.socket = pinned_tls.pinned_client_context().wrap_socket(self.client.socket)
         self.link: Handshake | None = None
         self.counter = 0
         self._born = time.monotonic()
@@ -143,7 +143,7 @@ class Forwarder:
         assert isinstance(self.client.socket, ssl.SSLSocket)
         return self.client.socket
 
-    def ask(self, value: bytes | None = None, path: bytes = PATH, host: bytes = b"gw") -> Answer:
+    def ask(self, value: bytes | None = None, path: bytes = PATH, host: bytes = b"gw") -> RawResponse:
         """Send the peer hello, or `value` instead of a valid one."""
         if value is None:
             value = hello(self.ring, self.receiver, ASKED)
@@ -152,7 +152,7 @@ class Forwarder:
             b"POST %b HTTP/1.1\r\nHost: %b\r\nx-smartgw-link: %b\r\nContent-Length: 0\r\n\r\n"
             % (path, host, value)
         )
-        return self.client.answer("POST")
+        return self.client.read_response("POST")
 
     def open(self) -> Self:
         """Complete the handshake, and fail the test if the gateway does not authenticate itself."""
@@ -221,8 +221,8 @@ class Forwarder:
 
     def forward(
         self, app_id: str, hostname: str, target: str = "/", method: str = "GET", **changes: Any
-    ) -> Answer:
+    ) -> RawResponse:
         """Send a request with a valid forward token, apply `changes`, and return the response."""
         mark = self.mark(app_id, **changes)
         self.send(self.sealed(mark, hostname, target, method), hostname, target, method)
-        return self.client.answer(method)
+        return self.client.read_response(method)

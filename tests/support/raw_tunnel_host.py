@@ -5,7 +5,7 @@ import struct
 import hpack
 
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
-from smartgw_hosts.tunnel.opening import PATH, PROTOCOL, encode_opening, read_greeting
+from smartgw_hosts.tunnel.opening import PATH, PROTOCOL, encode_handshake, read_greeting
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
 
 DATA, HEADERS, SETTINGS, PUSH_PROMISE, PING, WINDOW_UPDATE, CONTINUATION = 0, 1, 4, 5, 6, 8, 9
@@ -39,11 +39,11 @@ class RawHost:
         self.hostname = f"{app}.{BASE_DOMAIN}"
         self.tunnel = tunnel = gateway.downstream()
         tunnel.send(b"GET %b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % PATH)
-        greeting = read_greeting(tunnel.answer().body)
+        greeting = read_greeting(tunnel.read_response().body)
         identity = identity_of(host_id)
         described = Description("http://127.0.0.1:1", (app,), identity.public_key, 100, "", "")
         message = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, described)
-        opening = encode_opening(message, greeting, identity)
+        opening = encode_handshake(message, greeting, identity)
         tunnel.send(
             b"POST %b HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: %b\r\n"
             b"Content-Length: %d\r\n\r\n%b" % (PATH, PROTOCOL, len(opening), opening)
@@ -53,7 +53,7 @@ class RawHost:
         tunnel.send(frame(SETTINGS, 0, 0))
         tunnel.send(response(self.next_request()))  # Respond to the gateway's list of replicas.
         wait_until(lambda: gateway.state(host_id) == "healthy")
-        gateway.in_table()
+        gateway.wait_for_routing_table()
 
     def _read(self, size: int) -> bytes:
         while len(self.tunnel.buffer) < size:

@@ -2,12 +2,12 @@
 
 from collections.abc import Iterable
 
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind, described
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind, render_finding
 
 GATEWAY = Subject(SubjectKind.GATEWAY, "east/gw-1")
 
 
-def told(faults: Iterable[PartFault]) -> list[str]:
+def told(faults: Iterable[Finding]) -> list[str]:
     """Return one line per finding, with its problem ID, message and effect."""
-    problems = (described(fault, GATEWAY) for fault in faults)
+    problems = (render_finding(fault, GATEWAY) for fault in faults)
     return [f"{problem.id}: {problem.message} {problem.effect}" for problem in problems]

@@ -49,7 +49,7 @@ class KeepingGateway(Gateway):
     def spawn_and_wait(self) -> None:
         """Start the gateway and wait until it is live, even if it is not ready."""
         self.spawn()
-        wait_until(self._lives, what="the gateway to become live")
+        wait_until(self._lives, description="the gateway to become live")
 
     def _lives(self) -> bool:
         try:
@@ -66,9 +66,9 @@ class KeepingGateway(Gateway):
 def bus_back(cluster: Cluster) -> None:
     """Restart NATS and reconnect the hosts."""
     cluster.nats.start()
-    cluster.bus.close()
-    cluster.bus = Publisher(cluster.nats.port)
-    cluster.stir()
+    cluster.publisher.close()
+    cluster.publisher = Publisher(cluster.nats.port)
+    cluster.speed_up_heartbeats()
 
 
 def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
@@ -78,7 +78,7 @@ def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
     hosts = [cluster.host() for _ in range(3)]
     wait_until(lambda: gateway.snapshot()["generation"] > 10)
     # The empty app registry is persisted too, and a restart is incomplete without it.
-    wait_until((folder / "desired").exists, what="the registered apps to be persisted")
+    wait_until((folder / "desired").exists, description="the registered apps to be persisted")
     generation = 0
     for number in range(times):
         time.sleep(0.003 * number % 0.1)
@@ -88,7 +88,7 @@ def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
         gateway.spawn_and_wait()
         wait_until(lambda: all(gateway.state(h.host_id) == "healthy" for h in hosts))
         hostname = hosts[0].hostname
-        wait_until(partial(_serves, gateway, hostname), what="an app is served")
+        wait_until(partial(_serves, gateway, hostname), description="an app is served")
         snapshot = gateway.snapshot()
         assert snapshot["restored"]["hosts"] == 3
         assert (snapshot["refused"], snapshot["error"]) == (None, None)
@@ -100,7 +100,7 @@ def kill_while_it_writes(cluster: Cluster, folder: Path, times: int) -> None:
 
 
 def _serves(gateway: KeepingGateway, hostname: str) -> bool:
-    return gateway.ask(hostname).status == 200
+    return gateway.request(hostname).status == 200
 
 
 def _has_written_since(gateway: KeepingGateway, generation: int) -> bool:

@@ -58,8 +58,8 @@ def marks(gateway: Gateway, app: str, users: Iterable[str] = USERS) -> dict[str,
         for user in users:
             head = f"GET / HTTP/1.1\r\nHost: {app}.{BASE_DOMAIN}\r\nX-User: {user}\r\n\r\n"
             client.send(head.encode())
-            answer = client.answer("GET")
-            found[user] = answer.one("x-rules") if answer.status == 200 else str(answer.status)
+            answer = client.read_response("GET")
+            found[user] = answer.header("x-rules") if answer.status == 200 else str(answer.status)
     return found
 
 

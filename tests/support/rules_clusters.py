@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from smartgw_certs.local import LocalAuthority, new_authority
+from smartgw_certs.local import LocalCa, new_local_ca
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.upstreams import Connection, Script, Upstream, serve
@@ -30,7 +30,7 @@ class Ruled(Federation):
 
     def __init__(self, folder: Path, ids: Sequence[str] = ("c1", "c2"), **upstream: object) -> None:
         """`upstream` overrides settings in the [upstream] section."""
-        self.authority = new_authority("tests of addresses", FAR, time.time())
+        self.authority = new_local_ca("tests of addresses", FAR, time.time())
         ca = folder / "urls.pem"
         ca.write_bytes(self.authority.root)
         self._marks = count()
@@ -62,7 +62,7 @@ class Ruled(Federation):
             return found is not None and found["name"] == mark
 
         for gateway in self.gateways.values():
-            wait_until(lambda gateway=gateway: follows(gateway), what="the rules to be applied")  # type: ignore[misc]
+            wait_until(lambda gateway=gateway: follows(gateway), description="the rules to be applied")  # type: ignore[misc]
 
     def sent_to(self, upstream: dict[str, Any], **route: object) -> str:
         """Create an app that sends all requests to this upstream, and return its hostname."""
@@ -85,7 +85,7 @@ class TlsServer:
     """A TLS server on `localhost` with a certificate for `name`."""
 
     def __init__(
-        self, folder: Path, authority: LocalAuthority, name: str = FAR, now: float = 0
+        self, folder: Path, authority: LocalCa, name: str = FAR, now: float = 0
     ) -> None:
         chain, key = authority.sign([name], now or time.time())
         file = folder / "server.pem"

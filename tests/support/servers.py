@@ -25,7 +25,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from tests.support.nursery import Forked, measuring_coverage, nursery, takes
+from tests.support.nursery import ForkedProcess, measuring_coverage, nursery, can_fork
 from tests.support.process_logs import ProcessLog
 
 READY_SECONDS = 90.0
@@ -128,7 +128,7 @@ class Server(abc.ABC):
     def __init__(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="smartgw-test-"))
         self.port = free_port()
-        self._process: subprocess.Popen[bytes] | Forked | None = None
+        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._checked_log = ProcessLog(type(self).__name__, self.folder, "log")
 
     @abc.abstractmethod
@@ -160,8 +160,8 @@ class Server(abc.ABC):
         parent = os.getpid()
         command = self.command()
         with open(self.folder / "log", "ab") as log:
-            if takes(command):
-                self._process = Forked(nursery().start(command, log.fileno(), log.fileno()))
+            if can_fork(command):
+                self._process = ForkedProcess(nursery().start(command, log.fileno(), log.fileno()))
                 return
             self._process = subprocess.Popen(
                 command,
@@ -237,7 +237,7 @@ class Server(abc.ABC):
 
     def stop(self) -> None:
         """Kill the server and remove its files."""
-        if measuring_coverage() and isinstance(self._process, Forked):
+        if measuring_coverage() and isinstance(self._process, ForkedProcess):
             # A killed process cannot save its coverage data. SIGUSR2 saves it first.
             self._process.send_signal(signal.SIGUSR2)
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -364,10 +364,10 @@ class Valkey(Server):
 
     def ready(self) -> bool:
         with contextlib.suppress(OSError):
-            return self.running and self.ask("PING").startswith(("+PONG", "-NOAUTH"))
+            return self.running and self.request("PING").startswith(("+PONG", "-NOAUTH"))
         return False
 
-    def ask(self, *words: str) -> str:
+    def request(self, *words: str) -> str:
         """Send an inline command on a new connection and return the first chunk of the reply."""
         with socket.create_connection(("127.0.0.1", self.port), timeout=5) as client:
             client.sendall(" ".join(words).encode() + b"\r\n")

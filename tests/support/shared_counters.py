@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 
 from smartgw.base.telemetry.counters import Counters
-from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
+from smartgw.proxy.limits.redis_discovery import RedisTarget, RedisAddress
 from smartgw.proxy.limits.shared_counters import Check, SharedCounters
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE, Valkey
@@ -19,7 +19,7 @@ Verdict = tuple[int, Sequence[int]]
 class Asker:
     """One process's shared counters and the verdicts they have returned."""
 
-    def __init__(self, places: Places, budget: float) -> None:
+    def __init__(self, places: RedisTarget, budget: float) -> None:
         self.counters = Counters()
         self.shared = SharedCounters(places, "c1", budget, 60.0, self.counters)
         self.verdicts: list[Verdict] = []
@@ -35,7 +35,7 @@ class Asker:
         def then(context: object, wait: int, results: Sequence[int]) -> None:
             self.verdicts.append((wait, results))
 
-        return self.shared.ask([self.check(key, limit, units)], then, None)
+        return self.shared.submit([self.check(key, limit, units)], then, None)
 
     async def answers(self, count: int) -> list[Verdict]:
         """Wait for `count` verdicts, then return and clear them."""
@@ -46,7 +46,7 @@ class Asker:
 
 @contextlib.asynccontextmanager
 async def asking(
-    places: Places, *, up: bool = True, budget: float = PATIENCE
+    places: RedisTarget, *, up: bool = True, budget: float = PATIENCE
 ) -> AsyncIterator[Asker]:
     asker = Asker(places, budget)
     asker.shared.start()
@@ -58,9 +58,9 @@ async def asking(
         await asker.shared.stop()
 
 
-def at(server: Valkey, **options: object) -> Places:
-    return Places("standalone", (StoreAddress("127.0.0.1", server.port),), **options)  # type: ignore[arg-type]
+def at(server: Valkey, **options: object) -> RedisTarget:
+    return RedisTarget("standalone", (RedisAddress("127.0.0.1", server.port),), **options)  # type: ignore[arg-type]
 
 
-def through(relay: Relay) -> Places:
-    return Places("standalone", (StoreAddress("127.0.0.1", relay.port),))
+def through(relay: Relay) -> RedisTarget:
+    return RedisTarget("standalone", (RedisAddress("127.0.0.1", relay.port),))

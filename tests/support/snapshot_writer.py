@@ -11,7 +11,7 @@ from smartgw.commands import main
 from smartgw.features.hosts import cache
 
 if __name__ == "__main__":
-    defaults = cache.LastGood.__init__.__kwdefaults__
+    defaults = cache.HostSnapshotWriter.__init__.__kwdefaults__
     assert defaults is not None
     defaults["interval"] = 0.001
     vars(cache).update(REFRESH=0)

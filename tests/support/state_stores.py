@@ -17,10 +17,10 @@ from smartgw.app import load_kinds
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.records import App, register
 from smartgw.state import jetstream
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 from smartgw.state.kinds import Record, encode, key_of
-from smartgw.state.store import Store
-from smartgw_hosts.bus.client import Bus
+from smartgw.state.store import JetStreamStore
+from smartgw_hosts.bus.client import NatsClient
 from tests.support.gateway import Cluster
 from tests.support.servers import PATIENCE, Nats, free_port
 
@@ -90,7 +90,7 @@ class OneGateway:
     def __init__(
         self, servers: Iterable[str], *, name: str = "gw", reconcile: float = 300.0, **options: Any
     ) -> None:
-        self.bus = Bus(
+        self.bus = NatsClient(
             tuple(servers),
             name=name,
             nkey_seed=options.pop("nkey_seed", None),
@@ -98,10 +98,10 @@ class OneGateway:
             timeout=1.0,
             backoff=(0.05, 0.5),
         )
-        self.changes: list[StateDifference] = []
-        self.follow: Callable[[Desired, StateDifference], None] = lambda *_: None
+        self.changes: list[StateDiff] = []
+        self.follow: Callable[[ConfigState, StateDiff], None] = lambda *_: None
         self.cluster: NatsCluster | None = options.pop("cluster", None)
-        self.store = Store(
+        self.store = JetStreamStore(
             self.bus,
             options.pop("inbox", f"_INBOX.smartgw.{name}"),
             bucket=options.pop("bucket", BUCKET),
@@ -122,10 +122,10 @@ class OneGateway:
         await self.bus.stop()
 
     def _on_bus(self, connected: bool) -> None:
-        self.store.on_bus(connected)
+        self.store.on_connection_change(connected)
 
-    def _on_change(self, desired: Desired, difference: StateDifference) -> None:
-        assert desired is self.store.desired
+    def _on_change(self, desired: ConfigState, difference: StateDiff) -> None:
+        assert desired is self.store.state
         self.changes.append(difference)
         self.follow(desired, difference)
 
@@ -172,15 +172,15 @@ class Gateways:
     async def agree(self) -> str:
         """Wait until all stores have the bucket's latest state, and return its digest."""
         stores = [gateway.store for gateway in self.all]
-        state = (await self.ask(jetstream.bucket_question(BUCKET)))["state"]
+        state = (await self.ask(jetstream.bucket_info_subject(BUCKET)))["state"]
         last = state["last_seq"] if state["messages"] else 0
 
         def agreed() -> bool:
-            there = all(store.live and store.desired.revision >= last for store in stores)
-            return there and len({store.desired.digest for store in stores}) == 1
+            there = all(store.live and store.state.revision >= last for store in stores)
+            return there and len({store.state.digest for store in stores}) == 1
 
         await until(agreed, what="the same state at all gateways")
-        return stores[0].desired.digest
+        return stores[0].state.digest
 
     async def stop(self) -> None:
         """Stop all stores."""
@@ -193,13 +193,13 @@ class Gateways:
 def put(cluster: Cluster, *records: Record) -> None:
     """Write records to the bucket, as `nats kv put` does."""
     for record in records:
-        cluster.bus.publish(jetstream.subject(BUCKET, key_of(record)), encode(record))
+        cluster.publisher.publish(jetstream.subject(BUCKET, key_of(record)), encode(record))
 
 
 def delete(cluster: Cluster, key: str) -> None:
     """Delete a record from the bucket, as `nats kv del` does."""
     headers = b"NATS/1.0\r\nKV-Operation: DEL\r\n\r\n"
-    cluster.bus.publish(jetstream.subject(BUCKET, key), b"", headers)
+    cluster.publisher.publish(jetstream.subject(BUCKET, key), b"", headers)
 
 
 async def fill(client: Client, records: Iterable[Record]) -> int:

@@ -22,7 +22,7 @@ class Told:
 
     status: int
     body: Any
-    fields: Mapping[str, str]
+    headers: Mapping[str, str]
 
     @property
     def outcome(self) -> tuple[int, str]:
@@ -144,7 +144,7 @@ class FileSource(ThreadingHTTPServer):
             )
             return found
 
-        wait_until(answered, what=lambda: self.report)
+        wait_until(answered, description=lambda: self.report)
         self.offer = None
         return found[0]
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from smartgw.base.reserved_names import Reserved
-from smartgw.base.rights import UNBOUNDED, Right, ServiceRights
+from smartgw.base.rights import UNRESTRICTED_RIGHTS, Right, ServiceRights
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import Call, with_arguments
 from smartgw.control.api.responses import REQUEST_ID, ApiError
@@ -20,30 +20,30 @@ from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import ChangeWrite, RollbackWrite, read_document
 from smartgw.features.domains.lifecycle import ClaimState
-from smartgw.features.domains.prober import Seen
+from smartgw.features.domains.prober import CheckResult
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
-    ProofFault,
+    ProofFailure,
     ProofFinding,
     ProofVerdict,
 )
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.domains.service import DomainWatcher
-from smartgw.features.hosts.trust import Trust
+from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.rollouts.api import RolloutsApi
-from smartgw.features.rollouts.data.split import SideChooser, TrialTable
-from smartgw.features.rollouts.machine import ActRefused, RolloutMachine
-from smartgw.features.rollouts.records import Rollout, WaveStatus, under_way
-from smartgw.features.rollouts.reports import Hearing
-from smartgw.features.rollouts.service import advance, finish, reauthorize, trial_of
+from smartgw.features.rollouts.data.split import VariantChooser, CanaryTable
+from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine
+from smartgw.features.rollouts.records import Rollout, WaveStatus, active_rollouts
+from smartgw.features.rollouts.reports import ReportTracker
+from smartgw.features.rollouts.service import advance, finish, reauthorize, build_canary
 from smartgw.features.rollouts.writes import check_pins, pending_changes
 from smartgw.features.tenants.feature import tenant_checks
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.policy import AppState
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -54,15 +54,15 @@ OK = "ok"
 OPERATOR = "operator"
 GATEWAY = "c1/gw"
 STAGED = {"waves": [{"gateways": 1, "callers": 99}]}
-_GONE = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
+_GONE = ProofFinding(ProofVerdict.GONE, ProofFailure.NOT_FOUND)
 
 
 class _Request(dict[object, str]):
     content_type = "application/json"
 
 
-class _OneGatewayHearing(Hearing):
-    def present(self, tenants: Collection[str] | None, now: float) -> list[str]:
+class _OneGatewayHearing(ReportTracker):
+    def eligible_gateways(self, tenants: Collection[str] | None, now: float) -> list[str]:
         return [GATEWAY]
 
 
@@ -80,7 +80,7 @@ class TenantWrites:
         self.skipped = 0.0
         self._proxy = InProcessProxy()
         self._table = RoutingTable(self._proxy.settings.base_domains, ())
-        self._trust = Trust(None, "c1", lambda _: None)
+        self._trust = EnrollmentRegistry(None, "c1", lambda _: None)
         gateway.follow = self._follow
         self.store.checks += (
             *tenant_checks(lambda: (), self._trust, lambda _: True, pending_changes),
@@ -110,12 +110,12 @@ class TenantWrites:
             "c1",
             "gw",
             quorum=lambda: 1,
-            wall=lambda: time.time() + self.skipped,
+            clock=lambda: time.time() + self.skipped,
         )
 
     @property
-    def desired(self) -> Desired:
-        return self.store.desired
+    def desired(self) -> ConfigState:
+        return self.store.state
 
     # ---- writes ----
 
@@ -157,11 +157,11 @@ class TenantWrites:
     async def check_domains(self) -> None:
         """Have the watcher check all claims."""
         for claim in sorted(self.desired.all_of(DomainClaim), key=lambda c: (c.domain, c.app_id)):
-            await self._watcher.look(claim)
+            await self._watcher.run_check(claim)
 
-    async def _look_up(self, claim: DomainClaim, proof: object = None) -> Seen:
+    async def _look_up(self, claim: DomainClaim, proof: object = None) -> CheckResult:
         found = PROVEN if (claim.domain, claim.app_id) in self.proofs else _GONE
-        return Seen(DomainProof.TXT, found, "")
+        return CheckResult(DomainProof.TXT, found, "")
 
     # ---- rollouts ----
 
@@ -170,26 +170,26 @@ class TenantWrites:
 
         def events(machine: RolloutMachine, rollout: Rollout) -> None:
             try:
-                machine.act("promote" if rollout.progress.wave else "start", "ann", "ann")
-            except ActRefused:
-                machine.hear({GATEWAY: WaveStatus.ACKED}, {})
+                machine.perform("promote" if rollout.progress.wave else "start", "ann", "ann")
+            except ActionRejected:
+                machine.record_answers({GATEWAY: WaveStatus.ACKED}, {})
 
         await advance(self.store, rollout_id, events)
 
     async def lead(self) -> None:
         """Run the leader's automatic rollout steps."""
-        for rollout, pinned in [*under_way(self.desired)]:
+        for rollout, pinned in [*active_rollouts(self.desired)]:
             await reauthorize(self.store, rollout.id)
-            if rollout.progress.state.over:
+            if rollout.progress.state.is_terminal:
                 await finish(self.store, rollout, pinned, GATEWAY)
 
     def rollouts(self) -> list[Rollout]:
         """Return the rollouts that still pin records."""
-        return [rollout for rollout, _ in under_way(self.desired)]
+        return [rollout for rollout, _ in active_rollouts(self.desired)]
 
     # ---- the result ----
 
-    def sides(self) -> Iterator[Desired]:
+    def sides(self) -> Iterator[ConfigState]:
         """Yield the state, and the state of each rollout that has traffic."""
         yield self.desired
         for _, _, after in self._trials():
@@ -199,10 +199,10 @@ class TenantWrites:
         """Return the apps that get requests for each name, starting with the stable variant's."""
         table = self._table
         trials = [
-            TrialTable(trial_of(rollout, pinned, after, 100), table, None, None)
+            CanaryTable(build_canary(rollout, pinned, after, 100), table, None, None)
             for rollout, pinned, after in self._trials()
         ]
-        chooser = SideChooser(trials, table, self._proxy.proxy.filters, lambda *_: None)
+        chooser = VariantChooser(trials, table, self._proxy.proxy.filters, lambda *_: None)
         routes = {}
         for name in hostnames:
             exchange = self._proxy.exchange("any")
@@ -218,12 +218,12 @@ class TenantWrites:
         routed = self.routes([hostname])[hostname]
         return {vhost.app_id for vhost in routed if vhost.policy.state is AppState.ACTIVE}
 
-    def _trials(self) -> Iterator[tuple[Rollout, Any, Desired]]:
-        for rollout, pinned in under_way(self.desired):
-            if rollout.progress.wave and not rollout.progress.state.undone:
-                yield rollout, pinned, self.desired.after(pinned.over(self.desired))[0]
+    def _trials(self) -> Iterator[tuple[Rollout, Any, ConfigState]]:
+        for rollout, pinned in active_rollouts(self.desired):
+            if rollout.progress.wave and not rollout.progress.state.is_reverted:
+                yield rollout, pinned, self.desired.with_change(pinned.merged_with(self.desired))[0]
 
-    def _follow(self, desired: Desired, difference: StateDifference) -> None:
+    def _follow(self, desired: ConfigState, difference: StateDiff) -> None:
         updates = {app_id: routing_update(desired, app_id) for app_id in changed_apps(difference)}
         self._table.register(
             [one for one in updates.values() if isinstance(one, AppUpdate | DomainUpdate)],
@@ -234,7 +234,7 @@ class TenantWrites:
 
 
 def _rights(author: str) -> ServiceRights:
-    return UNBOUNDED if author == OPERATOR else ServiceRights(frozenset({author}))
+    return UNRESTRICTED_RIGHTS if author == OPERATOR else ServiceRights(frozenset({author}))
 
 
 def _call(author: str, body: object) -> Call:

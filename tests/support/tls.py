@@ -10,18 +10,18 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
-from smartgw_certs.local import LocalAuthority, new_authority
+from smartgw_certs.local import LocalCa, new_local_ca
 from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Config, Gateway
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import PATIENCE, free_port
 
 WILDCARDS = (BASE_DOMAIN, f"*.{BASE_DOMAIN}", BROWSER_DOMAIN, f"*.{BROWSER_DOMAIN}")
 
 
 @cache
-def authority() -> LocalAuthority:
+def authority() -> LocalCa:
     """Return a CA that can issue certificates for any name under `test`."""
-    return new_authority("smartgw tests", "test", time.time())
+    return new_local_ca("smartgw tests", "test", time.time())
 
 
 def write_certificate(
@@ -92,9 +92,9 @@ class TlsDownstream(Downstream):
             return False
 
 
-def ask(gateway: Gateway, port: int, hostname: str, target: str = "/", *fields: str) -> Answer:
+def ask(gateway: Gateway, port: int, hostname: str, target: str = "/", *fields: str) -> RawResponse:
     """Send a GET request over TLS."""
     with TlsDownstream(("127.0.0.1", port), hostname) as client:
         lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *fields, "", ""]
         client.send("\r\n".join(lines).encode())
-        return client.answer()
+        return client.read_response()

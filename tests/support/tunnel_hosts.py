@@ -52,7 +52,7 @@ def node_example() -> str:
 def opened(gateway: Gateway, host_id: str, moment: float) -> tuple[int, int]:
     """Count a host's tunnels opened before and after a monotonic time."""
     passed = time.monotonic() - moment
-    ages = [tunnel["seconds"] for tunnel in gateway.known(host_id).get("tunnels", ())]
+    ages = [tunnel["seconds"] for tunnel in gateway.host_record(host_id).get("tunnels", ())]
     before = sum(age >= passed for age in ages)
     return before, len(ages) - before
 
@@ -90,7 +90,7 @@ class DialingHost(Server):
         if any(gateway.state(self.host_id) != "healthy" for gateway in gateways):
             return False
         for gateway in gateways:
-            gateway.in_table()
+            gateway.wait_for_routing_table()
         return True
 
 
@@ -160,7 +160,7 @@ def tunneled(
     try:
         for gateway in gateways:
             wait_until(lambda gateway=gateway: gateway.state(name) == "healthy")  # type: ignore[misc]
-            gateway.in_table()
+            gateway.wait_for_routing_table()
         yield host
     finally:
         host.end()

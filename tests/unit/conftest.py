@@ -7,7 +7,7 @@ from typing import NoReturn
 
 import pytest
 
-from tests.support.nursery import Nursery
+from tests.support.nursery import ForkServer
 
 
 def _reject(*_args: object, **_kwargs: object) -> NoReturn:
@@ -21,6 +21,6 @@ def _reject(*_args: object, **_kwargs: object) -> NoReturn:
 def no_servers() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(subprocess.Popen, "__init__", _reject)
-        patch.setattr(Nursery, "start", _reject)
+        patch.setattr(ForkServer, "start", _reject)
         patch.setattr(socket.socket, "listen", _reject)
         yield

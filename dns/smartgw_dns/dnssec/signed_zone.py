@@ -21,7 +21,7 @@ import dns.rdata
 from smartgw_dns.dnssec.signer import ZoneSigner, ds_of
 from smartgw_dns.dnssec.signing import DAY, Signing, UnsafeStep
 from smartgw_dns.zones.catalog import DS, Catalog
-from smartgw_dns.zones.edits import Change, EditRefused, Why, apply
+from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, apply
 from smartgw_dns.zones.zone import (
     ASTERISK,
     DNAME,
@@ -31,7 +31,7 @@ from smartgw_dns.zones.zone import (
     ROOT,
     RRSIG,
     Entry,
-    Fit,
+    MatchKind,
     Match,
     RRset,
     Zone,
@@ -43,7 +43,7 @@ from smartgw_dns.zones.zone import (
     within,
 )
 
-_RUN = 256
+_RUN_LENGTH = 256
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -57,8 +57,8 @@ class NameOrder:
     def of(cls, keys: Iterable[bytes]) -> "NameOrder":
         """Return the order of these names."""
         # Sort in chunks, because one large sort would block other threads.
-        merged = heapq.merge(*map(sorted, _cut(map(rank, keys), 16 * _RUN)))
-        runs = list(_cut(merged, _RUN))
+        merged = heapq.merge(*map(sorted, _chunks(map(rank, keys), 16 * _RUN_LENGTH)))
+        runs = list(_chunks(merged, _RUN_LENGTH))
         return cls(runs, [run[0] for run in runs])
 
     def changed(self, present: Mapping[bytes, bool]) -> "NameOrder":
@@ -75,7 +75,7 @@ class NameOrder:
                 run.insert(at, ranked)
             else:
                 del run[at]
-            pieces = list(_cut(iter(run), _RUN if len(run) == 2 * _RUN else 2 * _RUN))
+            pieces = list(_chunks(iter(run), _RUN_LENGTH if len(run) == 2 * _RUN_LENGTH else 2 * _RUN_LENGTH))
             runs[number : number + 1] = pieces
             firsts[number : number + 1] = [piece[0] for piece in pieces]
         return NameOrder(runs, firsts)
@@ -94,7 +94,7 @@ class NameOrder:
                 yield key_of_rank(run[at])
 
 
-def _cut(ranks: Iterator[bytes], size: int) -> Iterator[list[bytes]]:
+def _chunks(ranks: Iterator[bytes], size: int) -> Iterator[list[bytes]]:
     while run := list(islice(ranks, size)):
         yield run
 
@@ -103,10 +103,10 @@ CDS: Final = 59
 CDNSKEY: Final = 60
 KEY_TTL: Final = 3_600
 """TTL of DNSKEY, CDS and DS records, unless the SOA's TTL is lower."""
-_LONGEST_TTL: Final = 30 * DAY
-_LONGEST_EXPIRE: Final = 366 * DAY
-_MADE: Final = frozenset({RRSIG, NSEC, 50, 51})  # with NSEC3 and NSEC3PARAM
-_MADE_AT_APEX: Final = _MADE | {DNSKEY, CDS, CDNSKEY}
+_MAX_TTL: Final = 30 * DAY
+_MAX_EXPIRE: Final = 366 * DAY
+_GENERATED_TYPES: Final = frozenset({RRSIG, NSEC, 50, 51})  # with NSEC3 and NSEC3PARAM
+_GENERATED_APEX_TYPES: Final = _GENERATED_TYPES | {DNSKEY, CDS, CDNSKEY}
 _OBSOLETE: Final = frozenset({3, 4, 7, 8, 9, 14, 23, 24, 30, 38})
 """Types with names in their rdata that validators put in lower case, and dnspython may not."""
 _DELETE: Final = {CDS: bytes(5), CDNSKEY: b"\0\0\3\0\0"}  # RFC 8078 4
@@ -123,29 +123,29 @@ class SignedZone(Zone):
     signer: ZoneSigner
     order: NameOrder
 
-    def rrset(self, place: Match, rdtype: int) -> RRset | None:
+    def rrset(self, match: Match, rdtype: int) -> RRset | None:
         """See `Zone`. A query for RRSIG gets the signatures of one rrset (RFC 8482 7)."""
-        rrsets = place.entry.rrsets
+        rrsets = match.entry.rrsets
         if rrsets and rdtype == NSEC:
-            return self.nsec(place.key)
+            return self.nsec(match.key)
         if rrsets and rdtype == RRSIG:
-            return self.signatures(place.key, self.nsec(place.key))
-        return place.entry.get(rdtype)
+            return self.signatures(match.key, self.nsec(match.key))
+        return match.entry.get(rdtype)
 
     def published(self, key: bytes) -> Iterator[RRset]:
         """See `Zone`. The signatures of each rrset follow it."""
         entry = self.entries.get(key)
         if entry is None or not entry.rrsets:
             return
-        place = self.place(key)
-        for rrset in (*entry.rrsets, self.nsec(key)) if place.key == key else entry.rrsets:
+        match = self.match(key)
+        for rrset in (*entry.rrsets, self.nsec(key)) if match.key == key else entry.rrsets:
             yield rrset
-            if _is_signed(place, key, rrset.rdtype):
+            if _is_signed(match, key, rrset.rdtype):
                 yield self.signatures(key, rrset)
 
     def signs(self, key: bytes, rdtype: int) -> bool:
         """Return whether an rrset has signatures. Delegations and glue have none."""
-        return _is_signed(self.place(key), key, rdtype)
+        return _is_signed(self.match(key), key, rdtype)
 
     def signatures(self, key: bytes, rrset: RRset) -> RRset:
         """Return the signatures of an rrset at a name."""
@@ -154,7 +154,7 @@ class SignedZone(Zone):
 
     def covering(self, key: bytes) -> bytes:
         """Return the owner of the NSEC record that matches or covers a name."""
-        return self.place(key_of_rank(self.order.floor(rank(key)))).key
+        return self.match(key_of_rank(self.order.floor(rank(key)))).key
 
     def nsec(self, key: bytes) -> RRset:
         """Return the NSEC record of a name that has one. Its TTL follows RFC 9077."""
@@ -192,7 +192,7 @@ def sign(
     if isinstance(before, SignedZone):
         signer, changed = before.signer, [*keyed.entries.differing(before.entries)]
         order = before.order.changed(
-            {key: _has(keyed, key) for key in changed if _has(keyed, key) != _has(before, key)}
+            {key: _has_records(keyed, key) for key in changed if _has_records(keyed, key) != _has_records(before, key)}
         )
     else:
         order = NameOrder.of(key for key, entry in zone.entries.items() if entry.rrsets)
@@ -221,29 +221,29 @@ def check_signable(zone: Zone, keys: Iterable[bytes] | None = None) -> int:
 
     Raises EditRefused.
     """
-    if zone.expire > _LONGEST_EXPIRE:
-        raise EditRefused(Why.OUTLIVES_SIGNATURES, zone.origin)
+    if zone.expire > _MAX_EXPIRE:
+        raise EditRefused(ZoneRule.OUTLIVES_SIGNATURES, zone.origin)
     entries = zone.entries
     highest = 0
     for key, entry in entries.items() if keys is None else ((k, entries.get(k)) for k in keys):
         if entry is not None:
             for rrset in entry.rrsets:
-                if why := _refusal(entry, rrset, at_apex=key == zone.origin):
-                    raise EditRefused(why, entry.owner)
+                if reason := _rejection_reason(entry, rrset, at_apex=key == zone.origin):
+                    raise EditRefused(reason, entry.owner)
                 highest = max(highest, rrset.ttl)
     return highest
 
 
-def _refusal(entry: Entry, rrset: RRset, *, at_apex: bool) -> Why | None:
-    if rrset.rdtype in (_MADE_AT_APEX if at_apex else _MADE):
-        return Why.DNSSEC_RECORDS
+def _rejection_reason(entry: Entry, rrset: RRset, *, at_apex: bool) -> ZoneRule | None:
+    if rrset.rdtype in (_GENERATED_APEX_TYPES if at_apex else _GENERATED_TYPES):
+        return ZoneRule.DNSSEC_RECORDS
     if rrset.rdtype in _OBSOLETE:
-        return Why.OBSOLETE_TYPE
+        return ZoneRule.OBSOLETE_TYPE
     if rrset.rdtype == DS and (at_apex or not entry.get(NS)):
-        return Why.DS_WITHOUT_NS
+        return ZoneRule.DS_WITHOUT_NS
     if rrset.rdtype == NS and entry.owner.startswith(ASTERISK):
-        return Why.WILDCARD_NS
-    return Why.OUTLIVES_SIGNATURES if rrset.ttl > _LONGEST_TTL else None
+        return ZoneRule.WILDCARD_NS
+    return ZoneRule.OUTLIVES_SIGNATURES if rrset.ttl > _MAX_TTL else None
 
 
 def _key_records(zone: Zone, signing: Signing) -> Iterator[Change]:
@@ -257,15 +257,15 @@ def _key_records(zone: Zone, signing: Signing) -> Iterator[Change]:
         yield Change(zone.origin, rdtype, RRset(rdtype, min(KEY_TTL, zone.soa.ttl), found))
 
 
-def _has(zone: Zone, key: bytes) -> bool:
+def _has_records(zone: Zone, key: bytes) -> bool:
     entry = zone.entries.get(key)
     return entry is not None and bool(entry.rrsets)
 
 
-def _is_signed(place: Match, key: bytes, rdtype: int) -> bool:
-    if place.fit is Fit.CUT:
-        return place.key == key and rdtype in (DS, NSEC)
-    return place.fit is Fit.EXACT and rdtype != RRSIG
+def _is_signed(match: Match, key: bytes, rdtype: int) -> bool:
+    if match.fit is MatchKind.CUT:
+        return match.key == key and rdtype in (DS, NSEC)
+    return match.fit is MatchKind.EXACT and rdtype != RRSIG
 
 
 @lru_cache(1_024)
@@ -274,13 +274,13 @@ def _bitmap(types: tuple[int, ...]) -> bytes:
     return dns.rdata.from_text("IN", "NSEC", f". {names}").to_digestable().removeprefix(ROOT)
 
 
-def own_parent(catalog: Catalog, origin: bytes) -> Zone | None:
+def local_parent_zone(catalog: Catalog, origin: bytes) -> Zone | None:
     """Return the local zone that holds a zone's DS, or None if the parent is hosted elsewhere."""
-    above = None if origin == ROOT else catalog.find(parent(origin), 0)
-    if above is None:
+    parent_zone = None if origin == ROOT else catalog.find(parent(origin), 0)
+    if parent_zone is None:
         return None
-    place = above.place(origin)
-    return None if place.fit is Fit.CUT and place.key != origin else above
+    match = parent_zone.match(origin)
+    return None if match.fit is MatchKind.CUT and match.key != origin else parent_zone
 
 
 def matches(origin: bytes, dnskey: bytes, ds: bytes) -> bool:
@@ -288,11 +288,11 @@ def matches(origin: bytes, dnskey: bytes, ds: bytes) -> bool:
     return ds == ds_of(origin, dnskey, ds[3])
 
 
-def check_delegation(above: Zone, child: Zone) -> None:
+def check_delegation(parent_zone: Zone, child: Zone) -> None:
     """Check that a signed zone correctly delegates a child zone. Raises UnsafeStep."""
-    place = above.place(child.origin)
-    upper, lower = text_of(above.origin), text_of(child.origin)
-    if place.fit is not Fit.CUT:
+    match = parent_zone.match(child.origin)
+    upper, lower = text_of(parent_zone.origin), text_of(child.origin)
+    if match.fit is not MatchKind.CUT:
         servers = child.apex.get(NS)
         names = " ".join(map(text_of, servers.rdatas if servers else ()))
         raise UnsafeStep(
@@ -300,7 +300,7 @@ def check_delegation(above: Zone, child: Zone) -> None:
             f"with DNSSEC, {upper} has to delegate the zone {lower}; "
             f"run: smartgw zones set {upper} {lower} NS {names}",
         )
-    found = place.entry.get(DS) if place.key == child.origin else None
+    found = match.entry.get(DS) if match.key == child.origin else None
     keys = child.signing.keys if isinstance(child, SignedZone) else ()
     dnskeys = [key.dnskey for key in keys if key.offered]
     if found and not any(matches(child.origin, key, ds) for key in dnskeys for ds in found.rdatas):
@@ -327,12 +327,12 @@ def keep_ds(catalog: Catalog, before: Zone, imported: Zone) -> Zone:
     return apply(imported, changes) if changes else imported
 
 
-def keep_delegations(before: Zone, restored: Zone, is_ours: Callable[[bytes], bool]) -> Zone:
+def keep_delegations(before: Zone, restored: Zone, is_local: Callable[[bytes], bool]) -> Zone:
     """Return a restored zone with the current NS and DS records of its local child zones."""
     changes = [
         Change(entry.owner, rdtype, entry.get(rdtype))
         for key, entry in before.leading.items()
-        if entry.get(NS) and key != before.origin and is_ours(key)
+        if entry.get(NS) and key != before.origin and is_local(key)
         for rdtype in (NS, DS)
     ]
     return apply(restored, changes)
@@ -341,6 +341,6 @@ def keep_delegations(before: Zone, restored: Zone, is_ours: Callable[[bytes], bo
 def _children(catalog: Catalog, zone: Zone) -> Iterator[Zone]:
     for child in catalog:
         if child.known and child.origin != zone.origin and child.origin.endswith(zone.origin):
-            above = catalog.find(parent(child.origin), 0)
-            if above is not None and above.origin == zone.origin:
+            parent_zone = catalog.find(parent(child.origin), 0)
+            if parent_zone is not None and parent_zone.origin == zone.origin:
                 yield child

@@ -15,7 +15,7 @@ import dns.exception
 from dns.rdtypes.ANY.DNSKEY import DNSKEY as Dnskey
 
 from smartgw_dns.zones.records import canonical
-from smartgw_dns.zones.zone import ASTERISK, DNSKEY, NSEC, RRset, name_of, starts
+from smartgw_dns.zones.zone import ASTERISK, DNSKEY, NSEC, RRset, name_of, label_offsets
 
 ALGORITHM: Final = 13
 SHA256: Final = 2
@@ -35,7 +35,7 @@ def generate() -> tuple[bytes, bytes]:
 
 def key_tag(dnskey: bytes) -> int:
     """Return the tag of a key (RFC 4034 appendix B)."""
-    return _parsed(dnskey).key_id()
+    return _parse_dnskey(dnskey).key_id()
 
 
 @lru_cache(4_096)
@@ -45,15 +45,15 @@ def ds_of(origin: bytes, dnskey: bytes, digest_type: int = SHA256) -> bytes:
     from dns.dnssectypes import DSDigest
 
     try:
-        made = make_ds(
-            name_of(origin), _parsed(dnskey), DSDigest.make(digest_type), validating=True
+        ds = make_ds(
+            name_of(origin), _parse_dnskey(dnskey), DSDigest.make(digest_type), validating=True
         )
     except dns.exception.DNSException:
         return b""
-    return made.to_digestable()
+    return ds.to_digestable()
 
 
-def _parsed(dnskey: bytes) -> Dnskey:
+def _parse_dnskey(dnskey: bytes) -> Dnskey:
     return cast("Dnskey", RRset(DNSKEY, 0, (dnskey,)).to_dnspython()[0])
 
 
@@ -82,32 +82,32 @@ class ZoneSigner:
             if key.public_key().to_dnskey(_FLAGS).to_digestable() != dnskey:
                 raise ValueError("the zone's private key does not match its DNSKEY")
         self._tags = [key_tag(dnskey) for dnskey in keys]
-        self._kept: dict[bytes, bytes] = {}
+        self._cache: dict[bytes, bytes] = {}
 
     def sign(self, key: bytes, rrset: RRset) -> tuple[bytes, ...]:
         """Return the RRSIG rdata of each key, for an rrset at a name in lower case."""
-        inception, expiration = (moment % (1 << 32) for moment in self.validity)
-        labels = len(starts(key)) - key.startswith(ASTERISK)
+        inception, expiration = (timestamp % (1 << 32) for timestamp in self.validity)
+        labels = len(label_offsets(key)) - key.startswith(ASTERISK)
         fields = (rrset.rdtype, ALGORITHM, labels, rrset.ttl, expiration, inception)
         heads = [_RRSIG.pack(*fields, tag) + self._origin for tag in self._tags]
         sizes = array("I", (len(rrset.rdatas), *map(len, rrset.rdatas))).tobytes()
         digest = blake2b(b"".join((heads[0], key, sizes, *rrset.rdatas)), digest_size=15).digest()
-        made = self._kept.get(digest)
-        if made is None:
+        signatures = self._cache.get(digest)
+        if signatures is None:
             # RFC 4034 3.1.8.1. `dns.dnssec.sign` produces the same bytes but is four times slower.
             data = b"".join(_canonical(rrset).records(key))
-            made = self._kept[digest] = b"".join(
+            signatures = self._cache[digest] = b"".join(
                 private.sign(head + data) for head, private in zip(heads, self._keys, strict=True)
             )
         return tuple(
-            head + made[number * _SIGNATURE_BYTES : (number + 1) * _SIGNATURE_BYTES]
+            head + signatures[number * _SIGNATURE_BYTES : (number + 1) * _SIGNATURE_BYTES]
             for number, head in enumerate(heads)
         )
 
-    def limit(self, most: int) -> None:
+    def limit(self, max_entries: int) -> None:
         """Clear the cache if it exceeds `max_entries`, since many entries are then stale."""
-        if len(self._kept) > most:
-            self._kept = {}
+        if len(self._cache) > max_entries:
+            self._cache = {}
 
 
 def _canonical(rrset: RRset) -> RRset:

@@ -13,15 +13,15 @@ from typing import Final
 
 DAY: Final = 86_400
 WEEK: Final = 7 * DAY
-GRACE: Final = 2 * WEEK
+RENEWAL_GRACE: Final = 2 * WEEK
 """How late a renewal can be before secondaries could serve expired signatures."""
-BACKDATED: Final = 2 * DAY
+INCEPTION_BACKDATE: Final = 2 * DAY
 """How far signature inception is backdated, for resolvers with a slow clock."""
 PARENT_DELAY: Final = 8 * DAY
 """The longest time that a parent zone is expected to take to publish a submitted DS."""
 CLOCK_TOLERANCE: Final = 120.0
 """Allowed clock skew between a gateway and NATS, in seconds. TSIG fails at 300."""
-SPREAD: Final = 2
+PROPAGATION_SECONDS: Final = 2
 """Seconds for a change to reach all gateways (contract 8.6)."""
 
 
@@ -122,12 +122,12 @@ class Signing:
     @property
     def fresh_until(self) -> int:
         """The last time at which a secondary can refresh and still expire before the signatures."""
-        return self.renewed + WEEK + GRACE
+        return self.renewed + WEEK + RENEWAL_GRACE
 
     def validity(self, expire: int) -> tuple[int, int]:
         """Return the inception and expiration of all signatures, given the SOA's `expire`."""
         # At least a day, so that a usual new TTL does not change all signatures.
-        return self.renewed - BACKDATED, self.fresh_until + expire + max(self.ttl, DAY)
+        return self.renewed - INCEPTION_BACKDATE, self.fresh_until + expire + max(self.ttl, DAY)
 
     def is_overdue(self, now: float) -> bool:
         """Return whether the weekly renewal is more than an hour late."""
@@ -161,15 +161,15 @@ class ParentView:
         return bool(self.servers) and None not in self.servers.values()
 
 
-def advance(signing: Signing, parent: ParentView, now: int, *, spread: bool) -> Signing | None:
+def advance(signing: Signing, parent: ParentView, now: int, *, propagated: bool) -> Signing | None:
     """Return the state after checking the parent zone, or None if signing ends now.
 
     `propagated` is true when all of the zone's name servers have its newest key.
     """
     signing = observe(signing, parent, now)
     *old, new = signing.keys
-    if new.known_at is None and spread:
-        new = replace(new, known_at=now + signing.ttl + SPREAD)
+    if new.known_at is None and propagated:
+        new = replace(new, known_at=now + signing.ttl + PROPAGATION_SECONDS)
     if new.known_at is not None and new.known_at <= now and not (new.offered or signing.ending):
         awaited = new.at_parent is AtParent.NONE and not parent.ours
         new = replace(new, offered=True, awaited=awaited)
@@ -185,15 +185,15 @@ def advance(signing: Signing, parent: ParentView, now: int, *, spread: bool) -> 
 def observe(signing: Signing, parent: ParentView, now: int) -> Signing:
     """Return the state with the DS records that the parent shows now."""
     ds_ttl = max(signing.ds_ttl, parent.ttl)
-    keys = tuple(_seen(key, parent, now + ds_ttl + SPREAD) for key in signing.keys)
+    keys = tuple(_observe_key(key, parent, now + ds_ttl + PROPAGATION_SECONDS) for key in signing.keys)
     return replace(signing, keys=keys, ds_ttl=ds_ttl)
 
 
-def _seen(key: ZoneKey, parent: ParentView, cached_until: int) -> ZoneKey:
-    shown = [key.dnskey in keys for keys in parent.servers.values() if keys is not None]
-    if any(shown):
+def _observe_key(key: ZoneKey, parent: ParentView, cached_until: int) -> ZoneKey:
+    has_ds = [key.dnskey in keys for keys in parent.servers.values() if keys is not None]
+    if any(has_ds):
         # Assume that the records of an unresponsive server have not changed.
-        everywhere = all(shown) and (parent.complete or key.at_parent is AtParent.ALL)
+        everywhere = all(has_ds) and (parent.complete or key.at_parent is AtParent.ALL)
         return replace(key, awaited=False, at_parent=AtParent.ALL if everywhere else AtParent.SOME)
     if parent.complete and key.at_parent is not AtParent.NONE:
         return replace(key, at_parent=AtParent.NONE, ds_until=max(key.ds_until, cached_until))
@@ -209,7 +209,7 @@ def roll(signing: Signing, new: ZoneKey) -> Signing:
     return replace(signing, keys=(*signing.keys, new))
 
 
-def hurry(signing: Signing, now: int) -> Signing:
+def skip_cache_wait(signing: Signing, now: int) -> Signing:
     """Return a state that offers the newest key's DS without waiting for caches to expire."""
     *old, new = signing.keys
     return signing if new.offered else replace(signing, keys=(*old, replace(new, known_at=now)))
@@ -217,7 +217,7 @@ def hurry(signing: Signing, now: int) -> Signing:
 
 def withdraw(signing: Signing, now: int) -> Signing:
     """Return the state that asks the parent to remove the DS, and ends when that is safe."""
-    keys = tuple(_on_its_way(key, now) if key.awaited else key for key in signing.keys)
+    keys = tuple(_assume_ds_pending(key, now) if key.awaited else key for key in signing.keys)
     return replace(signing, keys=keys, ending=True)
 
 
@@ -225,11 +225,11 @@ def resume(signing: Signing, now: int, *, own_parent: bool) -> Signing:
     """Undo `withdraw`. A slow parent may still remove the DS, and then add it again."""
     if not signing.ending or own_parent:
         return replace(signing, ending=False)
-    keys = tuple(_on_its_way(key, now) if key.offered else key for key in signing.keys)
+    keys = tuple(_assume_ds_pending(key, now) if key.offered else key for key in signing.keys)
     return replace(signing, keys=keys, ending=False)
 
 
-def _on_its_way(key: ZoneKey, now: int) -> ZoneKey:
+def _assume_ds_pending(key: ZoneKey, now: int) -> ZoneKey:
     return replace(key, awaited=False, ds_until=max(key.ds_until, now + PARENT_DELAY))
 
 
@@ -243,9 +243,9 @@ def check_end(signing: Signing, parent: ParentView, now: int) -> None:
     if (until := max(key.ds_until for key in signing.keys)) > now:
         raise UnsafeStep("ds_present", f"resolvers may have the DS until {utc_text(until)}")
     if not parent.complete:
-        silent = ", ".join(name for name, keys in parent.servers.items() if keys is None)
-        why = f"no answer from {silent}" if silent else "its name servers cannot be found"
-        raise UnsafeStep("parent_unknown", f"the parent may have a DS: {why}")
+        unresponsive = ", ".join(name for name, keys in parent.servers.items() if keys is None)
+        reason = f"no answer from {unresponsive}" if unresponsive else "its name servers cannot be found"
+        raise UnsafeStep("parent_unknown", f"the parent may have a DS: {reason}")
     if any(key.awaited for key in signing.keys):
         raise UnsafeStep("ds_expected", "the parent was offered a DS, and may still publish it")
 
@@ -253,29 +253,29 @@ def check_end(signing: Signing, parent: ParentView, now: int) -> None:
 def next_step(signing: Signing, now: float, *, own_parent: bool) -> str:
     """Return a sentence that says what happens next, or what the operator has to do."""
     *old, new = signing.keys
-    leaving = signing.keys if signing.ending else old
+    retiring = signing.keys if signing.ending else old
     if not signing.ending and not new.offered:
         when = f"{signing.ttl} s after all name servers have the key (smartgw zones check)"
         if new.known_at is not None:
             when = f"at {utc_text(new.known_at)}"
-        who = "The gateways set the DS" if own_parent else "Wait. Set the DS at the registrar"
-        return f"{who} {when}. Until then, resolvers may have answers without this key."
+        instruction = "The gateways set the DS" if own_parent else "Wait. Set the DS at the registrar"
+        return f"{instruction} {when}. Until then, resolvers may have answers without this key."
     missing = not signing.ending and new.at_parent is not AtParent.ALL
-    left = any(key.at_parent is not AtParent.NONE for key in leaving)
-    if missing or left:
+    ds_remains = any(key.at_parent is not AtParent.NONE for key in retiring)
+    if missing or ds_remains:
         if own_parent:
             return "The gateways change the DS in the parent zone, and wait for its secondaries."
         if missing:
             return f"Set the DS at the registrar now{', in place of the old one' if old else ''}."
         return f"Remove the {'DS' if signing.ending else 'old DS'} at the registrar now."
-    if not leaving:
+    if not retiring:
         return "Nothing to do."
-    what = "Signing ends" if signing.ending else "The old key will be removed"
-    if (until := max(key.ds_until for key in leaving)) > now:
-        return f"{what} at {utc_text(until)}, when no resolver can have its DS."
-    return f"{what} when all servers of the parent have answered."
+    event = "Signing ends" if signing.ending else "The old key will be removed"
+    if (until := max(key.ds_until for key in retiring)) > now:
+        return f"{event} at {utc_text(until)}, when no resolver can have its DS."
+    return f"{event} when all servers of the parent have answered."
 
 
-def utc_text(moment: float) -> str:
+def utc_text(timestamp: float) -> str:
     """Format a Unix timestamp for use in a message."""
-    return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -14,7 +14,7 @@ from smartgw_dns.zones.zone import SOA, RRset, Zone, key_of_rank, rank
 _MESSAGE_BYTES: Final = 16_000
 _QUESTION: Final = b"\xc0\x0c"
 """A pointer to the name of the question, which each message repeats (RFC 1035 4.1.4)."""
-_RUN: Final = 256
+_RUN_LENGTH: Final = 256
 
 Steps = Iterator[Sequence[bytes]]
 """Records in wire format."""
@@ -22,14 +22,14 @@ Body = tuple[int, bytes]
 """The answer section of a message: the number of its records, and their wire format."""
 
 
-def soa_alone(zone: Zone) -> Steps:
+def soa_only(zone: Zone) -> Steps:
     """Yield only the SOA, for a secondary that is up to date or must retry over TCP."""
     yield zone.soa.records(_QUESTION)
 
 
-def whole(zone: Zone) -> Steps:
+def full_transfer(zone: Zone) -> Steps:
     """Yield all records in canonical order of names, between two SOA records."""
-    yield from soa_alone(zone)
+    yield from soa_only(zone)
     if isinstance(zone, SignedZone):
         keys = zone.order.after(b"")
     else:
@@ -37,7 +37,7 @@ def whole(zone: Zone) -> Steps:
     for key in keys:
         for rrset in zone.published(key):
             yield _records(zone, key, rrset)
-    yield from soa_alone(zone)
+    yield from soa_only(zone)
 
 
 def is_comparable(old: Zone, new: Zone) -> bool:
@@ -49,8 +49,8 @@ def is_comparable(old: Zone, new: Zone) -> bool:
 
 def incremental(old: Zone, new: Zone) -> Steps:
     """Yield the difference of two comparable versions as one change (RFC 1995 6)."""
-    yield from soa_alone(new)
-    yield from soa_alone(old)
+    yield from soa_only(new)
+    yield from soa_only(old)
     affected: set[bytes] = set()
     for changed in new.entries.differing(old.entries):
         yield ()
@@ -61,15 +61,15 @@ def incremental(old: Zone, new: Zone) -> Steps:
     for key in (yield from _in_order(affected)):
         before, after = (
             dict.fromkeys(
-                one for rrset in zone.published(key) for one in _records(zone, key, rrset)
+                record for rrset in zone.published(key) for record in _records(zone, key, rrset)
             )
             for zone in (old, new)
         )
         added.append([record for record in after if record not in before])
         yield [record for record in before if record not in after]
-    yield from soa_alone(new)
+    yield from soa_only(new)
     yield from added
-    yield from soa_alone(new)
+    yield from soa_only(new)
 
 
 def _affected(old: Zone, new: Zone, key: bytes) -> Iterator[bytes]:
@@ -86,7 +86,7 @@ def _affected(old: Zone, new: Zone, key: bytes) -> Iterator[bytes]:
 def _in_order(keys: Iterable[bytes]) -> Generator[Sequence[bytes], None, Iterator[bytes]]:
     runs: list[list[bytes]] = [[]]
     for key in keys:
-        if len(runs[-1]) == _RUN:
+        if len(runs[-1]) == _RUN_LENGTH:
             runs[-1].sort()
             runs.append([])
         runs[-1].append(rank(key))
@@ -123,26 +123,26 @@ class SharedBodies:
 
     def __init__(self, source: Iterator[Body | None]) -> None:
         self._source = source
-        self._made: list[Body] = []
-        self._fault: Exception | None = None
+        self._bodies: list[Body] = []
+        self._error: Exception | None = None
 
     def __iter__(self) -> Iterator[Body | None]:
-        at = 0
+        index = 0
         while True:
-            if at < len(self._made):
-                yield self._made[at]
-                at += 1
+            if index < len(self._bodies):
+                yield self._bodies[index]
+                index += 1
                 continue
-            if self._fault is not None:
-                raise self._fault
+            if self._error is not None:
+                raise self._error
             try:
                 body = next(self._source)
             except StopIteration:
                 return
             except Exception as error:  # other readers must not mistake this for the end
-                self._fault = error
+                self._error = error
                 raise
             if body is None:
                 yield None
             else:
-                self._made.append(body)
+                self._bodies.append(body)

@@ -22,20 +22,20 @@ import dns.tsig
 
 from smartgw_dns.authority import serial_in
 from smartgw_dns.transfers.primary import Secondary
-from smartgw_dns.zones.catalog import Owned
+from smartgw_dns.zones.catalog import OwnedRRset
 from smartgw_dns.zones.edits import is_higher
 from smartgw_dns.zones.zone import Zone, name_of
 
 STANDBY: Final = 2.0
 """Seconds that standby gateways wait for the first gateway to notify the secondary."""
 FIRST_PAUSE: Final = 1.0
-LONGEST_PAUSE: Final = 60.0
+MAX_PAUSE: Final = 60.0
 RECHECK: Final = 600.0
 """Seconds between polls of a zone that is up to date."""
-SILENT: Final = "does not answer"
-_ANSWER_SECONDS: Final = 1.0
-_AT_ONCE: Final = 8
-_TSIG_FAULTS: Final[dict[type, str]] = {
+NO_RESPONSE: Final = "does not answer"
+_RESPONSE_TIMEOUT: Final = 1.0
+_CONCURRENCY: Final = 8
+_TSIG_ERRORS: Final[dict[type, str]] = {
     dns.tsig.PeerBadKey: "does not know the key",
     dns.tsig.PeerBadSignature: "has another secret for the key",
     dns.tsig.PeerBadTime: "has a clock that differs from ours",
@@ -57,7 +57,7 @@ class ZoneCopy:
 
     wanted: int
     serial: int | None = None
-    fault: str = ""
+    error: str = ""
     pause: float = FIRST_PAUSE
     timer: asyncio.TimerHandle | None = None
     planned: float = 0.0
@@ -83,7 +83,7 @@ class Notifier:
         address: tuple[str, int],
         source: str | None,
         zone_of: Callable[[bytes], Zone | None],
-        turn: asyncio.Lock,
+        send_lock: asyncio.Lock,
     ) -> None:
         self.secondary = secondary
         self.address = address
@@ -92,7 +92,7 @@ class Notifier:
         self.sent = 0
         self._source = source
         self._zone_of = zone_of
-        self._turn = turn
+        self._send_lock = send_lock
         # Changes take priority over the routine polls of thousands of other zones.
         self._urgent: dict[bytes, None] = {}
         self._due: dict[bytes, None] = {}
@@ -119,20 +119,20 @@ class Notifier:
             if first:
                 self._urgent[origin] = None
                 self._wake.set()
-            self._plan(origin, copy, FIRST_PAUSE if first else STANDBY)
+            self._schedule_poll(origin, copy, FIRST_PAUSE if first else STANDBY)
 
     async def run(self) -> None:
         """Process notifications and polls until canceled."""
         try:
             async with asyncio.TaskGroup() as group:
-                for _ in range(_AT_ONCE):
+                for _ in range(_CONCURRENCY):
                     group.create_task(self._work())
         finally:
             for copy in self.copies.values():
                 if copy.timer is not None:
                     copy.timer.cancel()
 
-    def _plan(self, origin: bytes, copy: ZoneCopy, seconds: float) -> None:
+    def _schedule_poll(self, origin: bytes, copy: ZoneCopy, seconds: float) -> None:
         """Schedule a poll of a zone, unless an earlier poll is already scheduled."""
 
         def due() -> None:
@@ -159,11 +159,11 @@ class Notifier:
             origin = next(iter(queue))
             del queue[origin]
             if (copy := self.copies.get(origin)) is not None:
-                await (self._notify if queue is self._urgent else self._look)(origin, copy)
+                await (self._notify if queue is self._urgent else self._poll)(origin, copy)
 
-    async def _look(self, origin: bytes, copy: ZoneCopy) -> None:
+    async def _poll(self, origin: bytes, copy: ZoneCopy) -> None:
         question = dns.message.make_query(name_of(origin), dns.rdatatype.SOA, flags=0)
-        began, wanted = time.monotonic(), copy.wanted
+        started, wanted = time.monotonic(), copy.wanted
         answer = await self._exchange(question)
         zone, before = self._zone_of(origin), copy.serial
         if zone is None or self.copies.get(origin) is not copy:
@@ -172,24 +172,24 @@ class Notifier:
         if serial is None and origin == self.secondary.catalog:
             # Knot does not answer queries for a catalog zone; its members show that it arrived.
             await self._notify(origin, copy)
-            serial = None if copy.fault else wanted
+            serial = None if copy.error else wanted
         ahead = serial is not None and is_higher(serial, zone.serial)
         if serial is not None and not ahead:
             if not is_higher(copy.wanted, serial):
-                copy.fault = ""
+                copy.error = ""
                 copy.pause = FIRST_PAUSE
                 self.behind.pop(origin, None)
-                self._plan(origin, copy, RECHECK)
+                self._schedule_poll(origin, copy, RECHECK)
                 return
             if before is not None and is_higher(serial, before):
                 self.behind.pop(origin, None)  # it is keeping up with a busy zone
         self.behind.setdefault(origin, time.monotonic())
         if wanted != copy.wanted and serial == wanted:
             return  # the newer version has its own poll scheduled
-        copy.pause = min(2 * copy.pause, LONGEST_PAUSE)
-        self._plan(origin, copy, began + copy.pause - time.monotonic())
+        copy.pause = min(2 * copy.pause, MAX_PAUSE)
+        self._schedule_poll(origin, copy, started + copy.pause - time.monotonic())
         if ahead:
-            copy.fault = "has a higher serial than ours"
+            copy.error = "has a higher serial than ours"
         elif serial is not None or origin != self.secondary.catalog:
             await self._notify(origin, copy)
 
@@ -199,26 +199,26 @@ class Notifier:
             return
         message = dns.message.make_query(name_of(origin), dns.rdatatype.SOA, flags=dns.flags.AA)
         message.set_opcode(dns.opcode.NOTIFY)
-        message.answer = Owned(origin, zone.soa).to_dnspython()
+        message.answer = OwnedRRset(origin, zone.soa).to_dnspython()
         self.sent += 1
         answer = await self._exchange(message)
         if isinstance(answer, str):
-            copy.fault = answer
+            copy.error = answer
         elif rcode := answer.rcode():
-            copy.fault = f"answers NOTIFY with {dns.rcode.to_text(rcode)}"
+            copy.error = f"answers NOTIFY with {dns.rcode.to_text(rcode)}"
         else:
-            copy.fault = ""
+            copy.error = ""
 
     async def _exchange(self, message: dns.message.Message) -> dns.message.Message | str:
         """Send a signed message. Return the response or an error description."""
-        async with self._turn:
+        async with self._send_lock:
             await asyncio.sleep(0)
         message.use_tsig(self.secondary.key)
         host, port = self.address
         try:
             answer, _ = await dns.asyncquery.udp_with_fallback(
-                message, host, _ANSWER_SECONDS, port, self._source, ignore_unexpected=True
+                message, host, _RESPONSE_TIMEOUT, port, self._source, ignore_unexpected=True
             )
         except (dns.exception.DNSException, OSError, EOFError, ValueError) as error:
-            return _TSIG_FAULTS.get(type(error), SILENT)
+            return _TSIG_ERRORS.get(type(error), NO_RESPONSE)
         return answer

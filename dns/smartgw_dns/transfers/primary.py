@@ -46,7 +46,7 @@ from smartgw_dns.zones.zone import (
     RRset,
     Zone,
     parent,
-    starts,
+    label_offsets,
     text_of,
     wire_of,
 )
@@ -77,13 +77,13 @@ class Secondary:
         """The key for dnspython."""
         return dns.tsig.Key(self.name, self.secret, self.algorithm)
 
-    def takes(self, origin: bytes) -> bool:
+    def may_transfer(self, origin: bytes) -> bool:
         """Return whether this secondary may transfer a zone."""
         if origin == self.catalog:
             return False
         if self.zones is None or origin in self.zones:
             return True
-        return any(ASTERISK + parent(origin[at:]) in self.zones for at in starts(origin))
+        return any(ASTERISK + parent(origin[at:]) in self.zones for at in label_offsets(origin))
 
 
 def empty_catalog(origin: bytes) -> Zone:
@@ -131,7 +131,7 @@ class TsigExchange:
         size: the number of bytes that `sign` adds to the response to a valid query.
     """
 
-    _asked: Any
+    _request_tsig: Any
 
     def __init__(self, packet: bytes, found: QuerySignature, key: dns.tsig.Key, now: int) -> None:
         self._key = key
@@ -139,60 +139,60 @@ class TsigExchange:
         self._mac = self._algorithm = b""
         self.error = dns.rcode.NOERROR
         try:
-            self._asked = dns.rdata.from_wire(
+            self._request_tsig = dns.rdata.from_wire(
                 _ANY, _TSIG, packet, found.rdata_at, len(packet) - found.rdata_at
             )
             # Verify the MAC before the time, because BADTIME responses are signed (RFC 8945 5.2).
-            signed_at = self._asked.time_signed
-            _library.validate(packet, key, key.name, self._asked, signed_at, b"", found.at)
-            if abs(signed_at - now) > min(_FUDGE, self._asked.fudge):
+            signed_at = self._request_tsig.time_signed
+            _library.validate(packet, key, key.name, self._request_tsig, signed_at, b"", found.at)
+            if abs(signed_at - now) > min(_FUDGE, self._request_tsig.fudge):
                 self.error = dns.rcode.BADTIME
         except dns.tsig.BadSignature:
             self.error = dns.rcode.BADSIG
         except dns.exception.DNSException as error:
             raise ValueError("a malformed TSIG record") from error
-        self.size = len(self._owner) + RECORD_HEAD.size + len(self._asked.to_wire())
+        self.size = len(self._owner) + RECORD_HEAD.size + len(self._request_tsig.to_wire())
 
     def sign(self, message: bytes, now: int) -> bytes:
         """Return the next response with its TSIG record."""
-        wire = self._later(message, now) if self._mac else self._first(message, now)
+        wire = self._sign_subsequent(message, now) if self._mac else self._sign_first(message, now)
         additional = (int.from_bytes(message[HEADER - 2 : HEADER]) + 1).to_bytes(2)
         record = self._owner + RECORD_HEAD.pack(_TSIG, _ANY, 0, len(wire)) + wire
         return b"".join((message[: HEADER - 2], additional, message[HEADER:], record))
 
-    def _first(self, message: bytes, now: int) -> bytes:
-        rdata = self._asked
+    def _sign_first(self, message: bytes, now: int) -> bytes:
+        rdata = self._request_tsig
         if self.error == dns.rcode.BADTIME:
             # Signed at the client's time, so that it can verify ours (RFC 8945 5.2.3).
             rdata, now = rdata.replace(error=self.error, other=now.to_bytes(6)), rdata.time_signed
         if self.error == dns.rcode.BADSIG:
             rdata = rdata.replace(error=self.error, mac=b"", other=b"")
         else:
-            rdata, _ = _library.sign(message, self._key, rdata, now, self._asked.mac)
-            self._mac = _sized(rdata.mac)
+            rdata, _ = _library.sign(message, self._key, rdata, now, self._request_tsig.mac)
+            self._mac = _length_prefixed(rdata.mac)
             self._algorithm = rdata.algorithm.to_wire()
         return bytes(rdata.to_wire())
 
-    def _later(self, message: bytes, now: int) -> bytes:
+    def _sign_subsequent(self, message: bytes, now: int) -> bytes:
         """Sign a subsequent message (RFC 8945 5.3.1), much faster than `dns.tsig.sign` does."""
-        ident = self._asked.original_id.to_bytes(2)
-        timers = now.to_bytes(6) + self._asked.fudge.to_bytes(2)
+        ident = self._request_tsig.original_id.to_bytes(2)
+        timers = now.to_bytes(6) + self._request_tsig.fudge.to_bytes(2)
         context = _library.get_context(self._key)
         context.update(b"".join((self._mac, ident, message[2:], timers)))
-        self._mac = _sized(context.sign())
+        self._mac = _length_prefixed(context.sign())
         return b"".join((self._algorithm, timers, self._mac, ident, bytes(4)))
 
 
-def _sized(mac: bytes) -> bytes:
+def _length_prefixed(mac: bytes) -> bytes:
     return len(mac).to_bytes(2) + mac
 
 
-VERSIONS: Final = 10
+RETAINED_VERSIONS: Final = 10
 """The number of previous zone versions retained for incremental transfers."""
-AT_ONCE: Final = 64
+MAX_CONCURRENT_TRANSFERS: Final = 64
 """Maximum number of concurrent transfers per key."""
 OUTCOMES: Final = ("axfr", "ixfr", "aborted", "refused", "busy", "badkey", "badsig", "badtime")
-_SHARED: Final = 4
+_MAX_SHARED_TRANSFERS: Final = 4
 """Maximum number of running transfers whose messages are cached for other secondaries."""
 
 
@@ -221,34 +221,34 @@ class Primary:
         self.counts = Counter(dict.fromkeys(OUTCOMES, 0))
         self.last: dict[bytes, dict[Secondary, LastTransfer]] = {}
         self.refusals: dict[Secondary, str] = {}
-        self.addresses = frozenset(host for one in secondaries for host, _ in one.addresses)
+        self.addresses = frozenset(host for item in secondaries for host, _ in item.addresses)
         self._responder = responder
         self._wall = wall
-        self._secondaries = {wire_of(one.key.name).lower(): one for one in secondaries}
-        self._catalogs = {one: empty_catalog(one.catalog) for one in secondaries if one.catalog}
+        self._secondaries = {wire_of(item.key.name).lower(): item for item in secondaries}
+        self._catalogs = {item: empty_catalog(item.catalog) for item in secondaries if item.catalog}
         self._versions: dict[bytes, deque[Zone]] = {}
-        self._running = {one: WeakSet[Transfer]() for one in secondaries}
+        self._running = {item: WeakSet[Transfer]() for item in secondaries}
         self._shared = WeakValueDictionary[tuple[Zone | None, Zone], SharedBodies]()
 
-    def follow(self, origin: bytes) -> None:
+    def record_version(self, origin: bytes) -> None:
         """Record the active version of a zone, or drop the history of a deleted zone."""
         zone = self._responder.catalog.zones.get(origin)
         if zone is None or not zone.known:
             self._versions.pop(origin, None)
             self.last.pop(origin, None)
-        elif any(one.takes(origin) for one in self._running):
+        elif any(item.may_transfer(origin) for item in self._running):
             former = (
                 old
                 for old in self._versions.get(origin, ())
                 if is_higher(zone.serial, old.serial) and contents.is_comparable(old, zone)
             )
-            self._versions[origin] = deque((*former, zone), VERSIONS + 1)
+            self._versions[origin] = deque((*former, zone), RETAINED_VERSIONS + 1)
 
     def list_zones(self, present: Mapping[bytes, bool], serial: int) -> list[Secondary]:
         """Update the catalog zones. Return the secondaries whose catalog membership changed."""
         changed = []
         for secondary, zone in self._catalogs.items():
-            members = (member for member in present.items() if secondary.takes(member[0]))
+            members = (member for member in present.items() if secondary.may_transfer(member[0]))
             if changes := member_changes(zone, members):
                 changed.append(secondary)
             self._catalogs[secondary] = edit_serial(apply(zone, changes), serial)
@@ -258,24 +258,24 @@ class Primary:
         """Return a zone or catalog zone if the secondary may have it."""
         if origin == secondary.catalog:
             return self._catalogs[secondary]
-        return self._responder.catalog.zones.get(origin) if secondary.takes(origin) else None
+        return self._responder.catalog.zones.get(origin) if secondary.may_transfer(origin) else None
 
     def respond(
-        self, packet: bytes, query: Query, address: str, most: int, *, tcp: bool
+        self, packet: bytes, query: Query, address: str, max_bytes: int, *, tcp: bool
     ) -> bytes | Transfer | None:
         """See `respond.SignedQueries`."""
         assert query.signature is not None, "only signed queries come here"
         secondary = self._secondaries.get(query.signature.key_name)
         if secondary is None or not has_algorithm(packet, query.signature, secondary.algorithm):
             self.counts["badkey"] += 1
-            self._note_refusal(secondary, address, "BADKEY")
+            self._record_refusal(secondary, address, "BADKEY")
             return None
         responder, now = self._responder, int(self._wall())
         try:
             tsig = TsigExchange(packet, query.signature, secondary.key, now)
         except ValueError:
             return responder.answer(replace(query, error=FORMERR, tsig=b""), address)
-        query, most = replace(query, error=NOERROR, tsig=b""), most - tsig.size
+        query, max_bytes = replace(query, error=NOERROR, tsig=b""), max_bytes - tsig.size
 
         def refuse(rcode: int, outcome: str) -> bytes:
             self.counts[outcome] += 1
@@ -284,33 +284,33 @@ class Primary:
         def message(body: Body) -> bytes:
             section = (body[0], 0, 0), body[1]
             encoded = EncodedAnswer(int(dns.flags.AA), *section, *section, None)
-            return tsig.sign(responder.message(query, encoded, address, most), int(self._wall()))
+            return tsig.sign(responder.message(query, encoded, address, max_bytes), int(self._wall()))
 
         if tsig.error:
             error = dns.rcode.to_text(tsig.error, tsig=True)
-            self._note_refusal(secondary, address, error)
+            self._record_refusal(secondary, address, error)
             return refuse(NOTAUTH, error.lower())
         self.refusals.pop(secondary, None)
         qtype = query.qtype
         zone = self.zone_for(secondary, query.qname.lower()) if query.qclass == IN else None
         if qtype not in (AXFR, IXFR) and (qtype != SOA or zone is None):
-            return tsig.sign(responder.answer(query, address, most), now)
+            return tsig.sign(responder.answer(query, address, max_bytes), now)
         if zone is None or (qtype == AXFR and not tcp):
             return refuse(REFUSED, "refused")
         if not zone.known or (isinstance(zone, SignedZone) and now >= zone.signing.fresh_until):
             return refuse(SERVFAIL, "refused")
-        has = query.serial if qtype == IXFR else None
-        if qtype == IXFR and has is None:
+        client_serial = query.serial if qtype == IXFR else None
+        if qtype == IXFR and client_serial is None:
             return refuse(FORMERR, "refused")
-        if qtype == SOA or not tcp or (has is not None and not is_higher(zone.serial, has)):
-            return message((1, b"".join(*contents.soa_alone(zone))))
-        if len(self._running[secondary]) >= AT_ONCE:
+        if qtype == SOA or not tcp or (client_serial is not None and not is_higher(zone.serial, client_serial)):
+            return message((1, b"".join(*contents.soa_only(zone))))
+        if len(self._running[secondary]) >= MAX_CONCURRENT_TRANSFERS:
             return refuse(SERVFAIL, "busy")
-        transfer = self._transfer(secondary, zone, has, address, message)
+        transfer = self._transfer(secondary, zone, client_serial, address, message)
         self._running[secondary].add(transfer)
         return transfer
 
-    def _note_refusal(self, secondary: Secondary | None, address: str, error: str) -> None:
+    def _record_refusal(self, secondary: Secondary | None, address: str, error: str) -> None:
         if secondary is not None and any(address == host for host, _ in secondary.addresses):
             self.refusals[secondary] = error
 
@@ -318,12 +318,12 @@ class Primary:
         self,
         secondary: Secondary,
         zone: Zone,
-        has: int | None,
+        client_serial: int | None,
         address: str,
         message: Callable[[Body], bytes],
     ) -> Transfer:
         versions = self._versions.get(zone.origin, ())
-        old = next((one for one in versions if one.serial == has and zone in versions), None)
+        old = next((item for item in versions if item.serial == client_serial and zone in versions), None)
         outcome = "aborted"
         try:
             for body in self._bodies(old, zone):
@@ -338,8 +338,8 @@ class Primary:
     def _bodies(self, old: Zone | None, zone: Zone) -> Iterable[Body | None]:
         shared = self._shared.get((old, zone))
         if shared is None:
-            steps = contents.whole(zone) if old is None else contents.incremental(old, zone)
-            if len(self._shared) >= _SHARED:
+            steps = contents.full_transfer(zone) if old is None else contents.incremental(old, zone)
+            if len(self._shared) >= _MAX_SHARED_TRANSFERS:
                 return contents.bodies(steps)
             shared = self._shared[old, zone] = SharedBodies(contents.bodies(steps))
         return shared

@@ -15,17 +15,17 @@ import dns.rrset
 from smartgw_dns.zones.zone import (
     CNAME,
     DNAME,
-    LONGEST,
+    MAX_NAME_BYTES,
     NS,
     BytesMap,
     Entry,
-    Fit,
+    MatchKind,
     Match,
     RRset,
     Zone,
     name_of,
     parent,
-    starts,
+    label_offsets,
     wire_of,
     within,
 )
@@ -37,18 +37,18 @@ ANY, DS = int(dns.rdatatype.ANY), int(dns.rdatatype.DS)
 A, AAAA = int(dns.rdatatype.A), int(dns.rdatatype.AAAA)
 SIGNATURES = frozenset({int(dns.rdatatype.SIG), int(dns.rdatatype.RRSIG)})
 # Meta types for messages and transfers (RFC 6895 3.1), which never occur as zone data.
-NOT_ASKED = frozenset({0, int(dns.rdatatype.OPT), *range(249, 255)})
+META_TYPES = frozenset({0, int(dns.rdatatype.OPT), *range(249, 255)})
 # Maximum CNAME or DNAME restarts; resolvers continue from the last alias. BIND has the same limit
 # (max-query-restarts). More could chain more compression pointers than clients follow.
-MOST_STEPS = 11
+MAX_ALIAS_STEPS = 11
 # Maximum records after a CNAME synthesized from a DNAME. These answers are encoded per name, at 100
 # us per record. Above the limit, the client queries the target, whose answer is cached.
-MOST_BELOW_DNAME = 16
+MAX_RECORDS_AFTER_DNAME = 16
 # Maximum records per answer whose targets are looked up for additional addresses.
-MOST_TARGETS = 300
+MAX_ADDITIONAL_TARGETS = 300
 # The rdata offset of the target name whose addresses a client needs next: RFC 1035 3.3.9 and
 # 3.3.11, RFC 2782, RFC 9460 4.1.
-TARGET_AT = {
+TARGET_OFFSETS = {
     NS: 0,
     int(dns.rdatatype.MX): 2,
     int(dns.rdatatype.SRV): 6,
@@ -58,7 +58,7 @@ TARGET_AT = {
 
 
 @dataclass(frozen=True, slots=True)
-class Owned:
+class OwnedRRset:
     """An rrset in a message, with its owner in wire format."""
 
     owner: bytes
@@ -68,11 +68,11 @@ class Owned:
         """Convert to dnspython RRsets, with a separate RRset for each signature."""
         name, ttl, rdatas = name_of(self.owner), self.rrset.ttl, self.rrset.to_dnspython()
         sets = [[rdata] for rdata in rdatas] if self.rrset.rdtype in SIGNATURES else [rdatas]
-        return [dns.rrset.from_rdata_list(name, ttl, one) for one in sets]
+        return [dns.rrset.from_rdata_list(name, ttl, group) for group in sets]
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
+class LookupStep:
     """One step of a lookup: the zone and the entry that matched a name.
 
     Attributes:
@@ -99,11 +99,11 @@ class Answer:
 
     rcode: int
     authoritative: bool
-    answer: tuple[Owned, ...] = ()
-    authority: tuple[Owned, ...] = ()
-    additional: tuple[Owned, ...] = ()
+    answer: tuple[OwnedRRset, ...] = ()
+    authority: tuple[OwnedRRset, ...] = ()
+    additional: tuple[OwnedRRset, ...] = ()
     glue: int = 0
-    steps: tuple[Served, ...] = ()
+    steps: tuple[LookupStep, ...] = ()
 
 
 OFF_ZONE = Answer(REFUSED, authoritative=False)
@@ -120,25 +120,25 @@ def answer(find: Callable[[bytes, int], Zone | None], qname: bytes, qtype: int) 
     """
     name, key = qname, qname.lower()
     zone = find(key, qtype)
-    if zone is None or qtype in NOT_ASKED:
+    if zone is None or qtype in META_TYPES:
         return OFF_ZONE
     if not zone.known:
         return UNKNOWN
-    made = _Made()
+    builder = _AnswerBuilder()
     while zone is not None and zone.known:
-        place = zone.place(key)
-        made.steps.append(Served(name, zone, place))
-        target = _step(made, zone, place, name, qtype)
+        place = zone.match(key)
+        builder.steps.append(LookupStep(name, zone, place))
+        target = _step(builder, zone, place, name, qtype)
         if target is None:
             break
         name, key = target, target.lower()
-        if len(made.steps) > MOST_STEPS or any(key == s.name.lower() for s in made.steps):
+        if len(builder.steps) > MAX_ALIAS_STEPS or any(key == s.name.lower() for s in builder.steps):
             break
         zone = find(key, qtype)
-    return made.done()
+    return builder.done()
 
 
-class _Made:
+class _AnswerBuilder:
     """An answer under construction."""
 
     __slots__ = (
@@ -147,7 +147,7 @@ class _Made:
         "answer",
         "authority",
         "glue",
-        "made_aliases",
+        "synthesized_end",
         "rcode",
         "referral",
         "steps",
@@ -155,21 +155,21 @@ class _Made:
 
     def __init__(self) -> None:
         self.rcode = NOERROR
-        self.made_aliases = 0
+        self.synthesized_end = 0
         self.glue = 0
         self.referral = False
-        self.answer: list[Owned] = []
-        self.authority: list[Owned] = []
-        self.additional: list[Owned] = []
+        self.answer: list[OwnedRRset] = []
+        self.authority: list[OwnedRRset] = []
+        self.additional: list[OwnedRRset] = []
         # Ids of the RRsets added so far, because an MX can have thousands of targets.
         self.added: set[int] = set()
-        self.steps: list[Served] = []
+        self.steps: list[LookupStep] = []
 
     def done(self) -> Answer:
-        if self.made_aliases and self._records() > MOST_BELOW_DNAME:
+        if self.synthesized_end and self._records() > MAX_RECORDS_AFTER_DNAME:
             self.rcode = NOERROR
             self.glue = 0
-            self.answer = self.answer[: self.made_aliases]
+            self.answer = self.answer[: self.synthesized_end]
             self.authority = []
             self.additional = []
         # AA refers to the first owner in the answer, even if a CNAME leaves the zone (RFC 1035
@@ -186,69 +186,69 @@ class _Made:
 
     def _records(self) -> int:
         """Count the records after the last CNAME that was synthesized from a DNAME."""
-        behind = (*self.answer[self.made_aliases :], *self.authority, *self.additional)
-        return sum(len(owned.rrset.rdatas) for owned in behind)
+        trailing = (*self.answer[self.synthesized_end :], *self.authority, *self.additional)
+        return sum(len(owned.rrset.rdatas) for owned in trailing)
 
 
-def _step(made: _Made, zone: Zone, place: Match, name: bytes, qtype: int) -> bytes | None:
+def _step(builder: _AnswerBuilder, zone: Zone, place: Match, name: bytes, qtype: int) -> bytes | None:
     """Add the records of one zone for one name. Return the next name of an alias chain, or None."""
     fit, entry = place.fit, place.entry
-    if fit is Fit.CUT and not (qtype == DS and len(place.key) == len(name)):
-        _refer(made, zone, place)
+    if fit is MatchKind.CUT and not (qtype == DS and len(place.key) == len(name)):
+        _add_referral(builder, zone, place)
         return None
-    if fit is Fit.DNAME:
-        target = _redirect(made, entry, name)
+    if fit is MatchKind.DNAME:
+        target = _redirect(builder, entry, name)
         # The synthesized CNAME is itself the answer to a CNAME query.
         return None if qtype in (CNAME, ANY) else target
-    if fit is Fit.MISSING:
-        made.rcode = NXDOMAIN
-        made.authority.append(Owned(zone.apex.owner, zone.negative))
+    if fit is MatchKind.MISSING:
+        builder.rcode = NXDOMAIN
+        builder.authority.append(OwnedRRset(zone.apex.owner, zone.negative))
         return None
     found = _smallest(entry) if qtype == ANY else zone.rrset(place, qtype)
     if found is None:
         cname = entry.get(CNAME)
         if cname is not None:
-            made.answer.append(Owned(name, cname))
+            builder.answer.append(OwnedRRset(name, cname))
             return cname.rdatas[0]
-        made.authority.append(Owned(zone.apex.owner, zone.negative))
+        builder.authority.append(OwnedRRset(zone.apex.owner, zone.negative))
         return None
     if (
         qtype != DNAME
-        or fit is Fit.WILDCARD
-        or all(owned.rrset is not found for owned in made.answer)
+        or fit is MatchKind.WILDCARD
+        or all(owned.rrset is not found for owned in builder.answer)
     ):
         # Avoid repeating the DNAME that started the chain, unless a wildcard renames it.
-        made.answer.append(Owned(name, found))
-    _add_addresses(made, zone, found)
+        builder.answer.append(OwnedRRset(name, found))
+    _add_addresses(builder, zone, found)
     servers = zone.apex.get(NS)
     if servers is not None and found is not servers and qtype != DS:
-        made.authority.append(Owned(zone.apex.owner, servers))
-        _add_addresses(made, zone, servers)
+        builder.authority.append(OwnedRRset(zone.apex.owner, servers))
+        _add_addresses(builder, zone, servers)
     return None
 
 
-def _refer(made: _Made, zone: Zone, place: Match) -> None:
+def _add_referral(builder: _AnswerBuilder, zone: Zone, place: Match) -> None:
     servers = place.entry.get(NS)
     assert servers is not None, "a cut has NS records"
-    made.referral = True
-    made.authority.append(Owned(place.entry.owner, servers))
-    _add_addresses(made, zone, servers)
-    made.additional.sort(key=lambda owned: not within(owned.owner.lower(), place.key))
-    made.glue = sum(within(owned.owner.lower(), place.key) for owned in made.additional)
+    builder.referral = True
+    builder.authority.append(OwnedRRset(place.entry.owner, servers))
+    _add_addresses(builder, zone, servers)
+    builder.additional.sort(key=lambda owned: not within(owned.owner.lower(), place.key))
+    builder.glue = sum(within(owned.owner.lower(), place.key) for owned in builder.additional)
 
 
-def _redirect(made: _Made, entry: Entry, name: bytes) -> bytes | None:
+def _redirect(builder: _AnswerBuilder, entry: Entry, name: bytes) -> bytes | None:
     """Replace the owner of a DNAME in a name by its target (RFC 6672 2.2, 3.1)."""
     dname = entry.get(DNAME)
     assert dname is not None, "a redirection has a DNAME record"
-    if all(owned.rrset is not dname for owned in made.answer):
-        made.answer.append(Owned(entry.owner, dname))
+    if all(owned.rrset is not dname for owned in builder.answer):
+        builder.answer.append(OwnedRRset(entry.owner, dname))
     target = name[: -len(entry.owner)] + dname.rdatas[0]
-    if len(target) > LONGEST:
-        made.rcode = YXDOMAIN
+    if len(target) > MAX_NAME_BYTES:
+        builder.rcode = YXDOMAIN
         return None
-    made.answer.append(Owned(name, RRset(CNAME, dname.ttl, (target,))))
-    made.made_aliases = len(made.answer)
+    builder.answer.append(OwnedRRset(name, RRset(CNAME, dname.ttl, (target,))))
+    builder.synthesized_end = len(builder.answer)
     return target
 
 
@@ -257,26 +257,26 @@ def _smallest(entry: Entry) -> RRset | None:
     return min(entry.rrsets, key=lambda r: sum(map(len, r.rdatas)), default=None)
 
 
-def _add_addresses(made: _Made, zone: Zone, rrset: RRset) -> None:
+def _add_addresses(builder: _AnswerBuilder, zone: Zone, rrset: RRset) -> None:
     """Add the addresses of NS, MX, SRV and SVCB targets, including glue.
 
     Addresses below a DNAME do not exist (RFC 6672 2.4).
     """
-    at = TARGET_AT.get(rrset.rdtype)
-    if at is None or (made.made_aliases and len(rrset.rdatas) > MOST_BELOW_DNAME):
+    at = TARGET_OFFSETS.get(rrset.rdtype)
+    if at is None or (builder.synthesized_end and len(rrset.rdatas) > MAX_RECORDS_AFTER_DNAME):
         return
-    for rdata in rrset.rdatas[:MOST_TARGETS]:
+    for rdata in rrset.rdatas[:MAX_ADDITIONAL_TARGETS]:
         key = target_of(rdata, at).lower()
         entry = zone.entries.get(key)
-        if entry is None or zone.place(key).fit is Fit.DNAME:
+        if entry is None or zone.match(key).fit is MatchKind.DNAME:
             continue
         for rdtype in (A, AAAA):
             addresses = entry.get(rdtype)
-            if addresses is None or any(o.rrset is addresses for o in made.answer):
+            if addresses is None or any(o.rrset is addresses for o in builder.answer):
                 continue
-            if id(addresses) not in made.added:
-                made.added.add(id(addresses))
-                made.additional.append(Owned(entry.owner, addresses))
+            if id(addresses) not in builder.added:
+                builder.added.add(id(addresses))
+                builder.additional.append(OwnedRRset(entry.owner, addresses))
 
 
 def target_of(rdata: bytes, at: int) -> bytes:
@@ -304,11 +304,11 @@ class Catalog:
         """Return the catalog of these zones."""
         return cls().changed(zones)
 
-    def changed(self, zones: Iterable[Zone] = (), gone: Iterable[bytes] = ()) -> "Catalog":
+    def changed(self, zones: Iterable[Zone] = (), removed: Iterable[bytes] = ()) -> "Catalog":
         """Return a catalog with `zones` added or replaced and the `removed` origins deleted."""
-        changes: dict[bytes, Zone | None] = dict.fromkeys(gone)
+        changes: dict[bytes, Zone | None] = dict.fromkeys(removed)
         changes.update((zone.origin, zone) for zone in zones)
-        deepest = max((len(starts(origin)) for origin in changes), default=0)
+        deepest = max((len(label_offsets(origin)) for origin in changes), default=0)
         return Catalog(self.zones.changed(changes), max(self.deepest, deepest))
 
     def __iter__(self) -> Iterator[Zone]:
@@ -316,7 +316,7 @@ class Catalog:
 
     def find(self, key: bytes, rdtype: int) -> Zone | None:
         """Return the zone that answers for a name and type, or None: then the answer is REFUSED."""
-        labels = starts(key)
+        labels = label_offsets(key)
         get = self.zones.get
         for at in (*labels[max(0, len(labels) - self.deepest) :], len(key) - 1):
             zone = get(key[at:])

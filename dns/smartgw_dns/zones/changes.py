@@ -9,35 +9,35 @@ from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
 
-from smartgw_dns.zones.catalog import MOST_STEPS, A, Answer, Catalog, Owned
+from smartgw_dns.zones.catalog import MAX_ALIAS_STEPS, A, Answer, Catalog, OwnedRRset
 from smartgw_dns.zones.edits import Change
 from smartgw_dns.zones.zone import (
     ASTERISK,
     DNAME,
     LEADING,
-    LONGEST,
+    MAX_NAME_BYTES,
     NS,
     ROOT,
     SOA,
     Entry,
-    Fit,
+    MatchKind,
     Match,
     Zone,
     order,
     parent,
-    starts,
+    label_offsets,
     text_of,
     type_text,
     within,
 )
 
 # Larger writes are compared only in part, because each name and type costs two 10 us lookups.
-MOST_NAMES = 20_000
-MOST_LISTED = 500
+MAX_COMPARED_NAMES = 20_000
+MAX_LISTED_DIFFERENCES = 500
 # A DNAME that points to itself generates ever longer names.
-MOST_LED = 1_000
+MAX_REFERRING_NAMES = 1_000
 _Leading = dict[bytes, list[tuple[bytes, int]]]
-_HIDDEN = (Fit.CUT, Fit.DNAME)
+_HIDDEN = (MatchKind.CUT, MatchKind.DNAME)
 
 
 class Effect(Enum):
@@ -53,7 +53,7 @@ class Effect(Enum):
     MOVED = "other_zone"
 
 
-_WORDS = {
+_DESCRIPTIONS = {
     Effect.SHADOWED: "is no longer answered by {by}",
     Effect.CAUGHT: "is now answered by {by}",
     Effect.EMPTY: "now exists without records, because there is a name below it",
@@ -88,7 +88,7 @@ class Difference:
         question = f"{text_of(self.name)} {type_text(self.rdtype)}"
         if self.effect is None:
             return f"{question} is set by this change"
-        return f"{question} {_WORDS[self.effect].format(by=text_of(self.by))}"
+        return f"{question} {_DESCRIPTIONS[self.effect].format(by=text_of(self.by))}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,15 +107,15 @@ class Differences:
 
 
 def compare(
-    before: Zone, after: Zone, changes: Sequence[Change], around: Catalog | None = None
+    before: Zone, after: Zone, changes: Sequence[Change], other_zones: Catalog | None = None
 ) -> Differences:
     """Return the differences between two versions of a zone.
 
     Args:
         after: the result of `edits.edit(before, changes)`.
-        around: the other zones, which aliases may lead to, and which have their own names.
+        other_zones: the other zones, which aliases may lead to, and which have their own names.
     """
-    zones = around or Catalog()
+    zones = other_zones or Catalog()
     old, new = zones.changed([before]), zones.changed([after])
     written: dict[bytes, set[int]] = {}
     for change in changes:
@@ -124,27 +124,27 @@ def compare(
     names, complete = _names(before, after, changes)
     own: list[Difference] = []
     others: list[Difference] = []
-    for key in sorted(names, key=order)[:MOST_NAMES]:
-        name, set_here = names[key], written.get(key, set())
-        places = before.place(key), after.place(key)
-        for rdtype in sorted(_types(name, (old, new), set_here, kinds)):
-            one, two = old.lookup_wire(name, rdtype), new.lookup_wire(name, rdtype)
-            if _essence(one) == _essence(two):
+    for key in sorted(names, key=order)[:MAX_COMPARED_NAMES]:
+        name, written_types = names[key], written.get(key, set())
+        matches = before.match(key), after.match(key)
+        for rdtype in sorted(_types(name, (old, new), written_types, kinds)):
+            old_answer, new_answer = old.lookup_wire(name, rdtype), new.lookup_wire(name, rdtype)
+            if _comparable(old_answer) == _comparable(new_answer):
                 continue
-            if rdtype in set_here:
-                own.append(Difference(name, rdtype, before=one, after=two, effect=None, by=key))
+            if rdtype in written_types:
+                own.append(Difference(name, rdtype, before=old_answer, after=new_answer, effect=None, by=key))
             else:
-                others.append(Difference(name, rdtype, one, two, *_effect(key, *places)))
-    complete = complete and len(names) <= MOST_NAMES
-    complete = complete and max(len(own), len(others)) <= MOST_LISTED
-    return Differences(tuple(own[:MOST_LISTED]), tuple(others[:MOST_LISTED]), complete)
+                others.append(Difference(name, rdtype, old_answer, new_answer, *_effect(key, *matches)))
+    complete = complete and len(names) <= MAX_COMPARED_NAMES
+    complete = complete and max(len(own), len(others)) <= MAX_LISTED_DIFFERENCES
+    return Differences(tuple(own[:MAX_LISTED_DIFFERENCES]), tuple(others[:MAX_LISTED_DIFFERENCES]), complete)
 
 
-def _essence(answer: Answer) -> tuple[object, ...]:
+def _comparable(answer: Answer) -> tuple[object, ...]:
     """Return the part of an answer to compare, omitting the common apex NS and SOA."""
     apexes = {step.zone.origin for step in answer.steps}
     cuts = tuple(owned for owned in answer.authority if owned.owner.lower() not in apexes)
-    glue: tuple[Owned, ...] = answer.additional if cuts else ()
+    glue: tuple[OwnedRRset, ...] = answer.additional if cuts else ()
     return answer.rcode, answer.authoritative, answer.answer, cuts, glue
 
 
@@ -155,7 +155,7 @@ def _names(before: Zone, after: Zone, changes: Sequence[Change]) -> tuple[dict[b
     for change in changes:
         key = change.owner.lower()
         names[key] = change.owner
-        for name in _made_or_gone(before, after, change.owner):
+        for name in _created_or_deleted(before, after, change.owner):
             names.setdefault(name.lower(), name)
             _add_below(names, name)
         if change.rdtype == DNAME or (change.rdtype == NS and key != before.origin):
@@ -163,12 +163,12 @@ def _names(before: Zone, after: Zone, changes: Sequence[Change]) -> tuple[dict[b
             _add_below(names, change.owner)
     for zone in (before, after) if covers else ():
         for key, entry in zone.entries.items():
-            if any(key[at:] in covers for at in starts(key)[1:]):
+            if any(key[at:] in covers for at in label_offsets(key)[1:]):
                 names.setdefault(key, entry.owner)
-    return names, _add_leading(names, before, after)
+    return names, _add_referrers(names, before, after)
 
 
-def _made_or_gone(before: Zone, after: Zone, owner: bytes) -> Iterator[bytes]:
+def _created_or_deleted(before: Zone, after: Zone, owner: bytes) -> Iterator[bytes]:
     """Yield this name and those above it that exist in only one version."""
     name = owner
     while (before.entries.get(name.lower()) is None) != (after.entries.get(name.lower()) is None):
@@ -178,11 +178,11 @@ def _made_or_gone(before: Zone, after: Zone, owner: bytes) -> Iterator[bytes]:
 
 def _add_below(names: dict[bytes, bytes], name: bytes) -> None:
     """Add all names below this one that do not exist."""
-    if len(name) + len(ASTERISK) <= LONGEST:
+    if len(name) + len(ASTERISK) <= MAX_NAME_BYTES:
         names.setdefault(ASTERISK + name.lower(), ASTERISK + name)
 
 
-def _add_leading(names: dict[bytes, bytes], before: Zone, after: Zone) -> bool:
+def _add_referrers(names: dict[bytes, bytes], before: Zone, after: Zone) -> bool:
     """Add the names whose CNAME, DNAME or delegation points to a name already in `names`.
 
     Return False if there are too many.
@@ -192,44 +192,44 @@ def _add_leading(names: dict[bytes, bytes], before: Zone, after: Zone) -> bool:
     # A record that exists only in the old version belongs to a name that was written.
     old = [(key, entry) for key in names if (entry := before.entries.get(key))]
     _index(leading, old, before.origin)
-    most, fresh = len(names) + MOST_LED, list(names)
+    limit, fresh = len(names) + MAX_REFERRING_NAMES, list(names)
     # Lookups follow at most this many aliases, plus a delegation at the end.
-    for _ in range(MOST_STEPS + 1):
+    for _ in range(MAX_ALIAS_STEPS + 1):
         last, fresh = fresh, []
-        for name in _led(last, leading):
+        for name in _referrers(last, leading):
             key = name.lower()
             if key not in names:
                 names[key] = name
                 fresh.append(key)
-                if len(names) >= most:
+                if len(names) >= limit:
                     return False
     return True
 
 
-def _led(names: Sequence[bytes], leading: _Leading) -> Iterator[bytes]:
+def _referrers(names: Sequence[bytes], leading: _Leading) -> Iterator[bytes]:
     """Yield the names that point to any of `names`."""
     below = {name[len(ASTERISK) :] for name in names if name.startswith(ASTERISK)}
     touched = leading.keys() & set(names)
     for target in leading if below else ():
-        if any(target[at:] in below for at in _above(target)):
+        if any(target[at:] in below for at in _ancestor_offsets(target)):
             touched.add(target)
     for target in sorted(touched):
         for owner, rdtype in leading[target]:
             if rdtype != DNAME:
                 yield owner
-            elif len(owner) + len(ASTERISK) <= LONGEST:
+            elif len(owner) + len(ASTERISK) <= MAX_NAME_BYTES:
                 yield ASTERISK + owner
     for name in names:
-        for at in _above(name):
+        for at in _ancestor_offsets(name):
             for owner, rdtype in leading.get(name[at:], ()):
-                if rdtype == DNAME and at + len(owner) <= LONGEST:
+                if rdtype == DNAME and at + len(owner) <= MAX_NAME_BYTES:
                     yield name[:at] + owner
 
 
-def _above(name: bytes) -> Iterator[int]:
+def _ancestor_offsets(name: bytes) -> Iterator[int]:
     """Yield the offset of each parent in this name."""
     if len(name) > 1:
-        yield from starts(name)[1:]
+        yield from label_offsets(name)[1:]
         yield len(name) - 1
 
 
@@ -243,47 +243,47 @@ def _index(leading: _Leading, entries: Iterable[tuple[bytes, Entry]], origin: by
 
 
 def _types(
-    name: bytes, versions: tuple[Catalog, Catalog], set_here: set[int], kinds: set[int]
+    name: bytes, versions: tuple[Catalog, Catalog], written_types: set[int], kinds: set[int]
 ) -> set[int]:
     """Return the types to compare at a name: existing, reached through aliases, or written."""
     types: set[int] = set()
     for catalog in versions:
         steps = catalog.lookup_wire(name, A).steps
         for step in steps:
-            if step.place.fit in (Fit.EXACT, Fit.WILDCARD):
+            if step.place.fit in (MatchKind.EXACT, MatchKind.WILDCARD):
                 types |= {rrset.rdtype for rrset in step.place.entry.rrsets}
-            elif step.place.fit is Fit.CUT:
+            elif step.place.fit is MatchKind.CUT:
                 types.add(NS)
         if len(steps) > 1:
             types |= {A, *kinds}
     # Every write increments the serial, so the SOA always differs.
-    return ((types | set_here) - ({SOA} - set_here)) or {A}
+    return ((types | written_types) - ({SOA} - written_types)) or {A}
 
 
 def _effect(key: bytes, before: Match, after: Match) -> tuple[Effect, bytes]:
     """Return why the answer of an unwritten name changes, and the entry that causes it."""
-    was, now = _fit(key, before), _fit(key, after)
-    if now in _HIDDEN and (was not in _HIDDEN or len(after.key) < len(before.key)):
+    old_fit, new_fit = _fit(key, before), _fit(key, after)
+    if new_fit in _HIDDEN and (old_fit not in _HIDDEN or len(after.key) < len(before.key)):
         return Effect.OCCLUDED, after.key
-    if was in _HIDDEN and (now not in _HIDDEN or len(after.key) > len(before.key)):
+    if old_fit in _HIDDEN and (new_fit not in _HIDDEN or len(after.key) > len(before.key)):
         return Effect.UNCOVERED, before.key
-    if now is Fit.WILDCARD and (was is not now or before.key != after.key):
+    if new_fit is MatchKind.WILDCARD and (old_fit is not new_fit or before.key != after.key):
         return Effect.CAUGHT, after.key
-    if was is Fit.WILDCARD and now is not was:
+    if old_fit is MatchKind.WILDCARD and new_fit is not old_fit:
         return Effect.SHADOWED, before.key
-    if was is not now:
-        return (Effect.EMPTY if was is Fit.MISSING else Effect.GONE), key
+    if old_fit is not new_fit:
+        return (Effect.EMPTY if old_fit is MatchKind.MISSING else Effect.GONE), key
     return Effect.FOLLOWS, key
 
 
-def _fit(key: bytes, place: Match) -> Fit:
+def _fit(key: bytes, place: Match) -> MatchKind:
     """Return how a name matches. A wildcard stands for the names that it answers."""
-    if key.startswith(ASTERISK) and place.fit is Fit.EXACT and place.entry.rrsets:
-        return Fit.WILDCARD
+    if key.startswith(ASTERISK) and place.fit is MatchKind.EXACT and place.entry.rrsets:
+        return MatchKind.WILDCARD
     return place.fit
 
 
-def compare_whole(catalog: Catalog, before: Zone | None, after: Zone | None) -> Differences:
+def compare_zone_presence(catalog: Catalog, before: Zone | None, after: Zone | None) -> Differences:
     """Return the effects of a new or a deleted zone.
 
     Args:
@@ -299,17 +299,17 @@ def compare_whole(catalog: Catalog, before: Zone | None, after: Zone | None) -> 
     above = (old if after else new).find(origin, SOA) if origin != ROOT else None
     others: list[Difference] = []
     if above is not None:
-        there = {(name.lower(), rdtype) for name, rdtype in _questions(zone, origin)}
-        asked = (one for one in _questions(above, origin) if (one[0].lower(), one[1]) not in there)
-        others = _differences(old, new, questions=asked, effect=Effect.MOVED, by=above.origin)
-    complete = max(len(own), len(others)) <= MOST_LISTED
-    return Differences(tuple(own[:MOST_LISTED]), tuple(others[:MOST_LISTED]), complete)
+        zone_questions = {(name.lower(), rdtype) for name, rdtype in _questions(zone, origin)}
+        parent_questions = (question for question in _questions(above, origin) if (question[0].lower(), question[1]) not in zone_questions)
+        others = _differences(old, new, questions=parent_questions, effect=Effect.MOVED, by=above.origin)
+    complete = max(len(own), len(others)) <= MAX_LISTED_DIFFERENCES
+    return Differences(tuple(own[:MAX_LISTED_DIFFERENCES]), tuple(others[:MAX_LISTED_DIFFERENCES]), complete)
 
 
 def _questions(zone: Zone, origin: bytes) -> Iterator[tuple[bytes, int]]:
     """Yield the names of a zone at or below an origin, each with its types."""
     below = ((key, entry) for key, entry in zone.sorted() if within(key, origin))
-    for _, entry in islice(below, MOST_NAMES):
+    for _, entry in islice(below, MAX_COMPARED_NAMES):
         for rrset in entry.rrsets:
             yield entry.owner, rrset.rdtype
 
@@ -323,9 +323,9 @@ def _differences(
 ) -> list[Difference]:
     found: list[Difference] = []
     for name, rdtype in questions:
-        one, two = old.lookup_wire(name, rdtype), new.lookup_wire(name, rdtype)
-        if (one.rcode, one.answer) != (two.rcode, two.answer):
-            found.append(Difference(name, rdtype, before=one, after=two, effect=effect, by=by))
-        if len(found) > MOST_LISTED:
+        old_answer, new_answer = old.lookup_wire(name, rdtype), new.lookup_wire(name, rdtype)
+        if (old_answer.rcode, old_answer.answer) != (new_answer.rcode, new_answer.answer):
+            found.append(Difference(name, rdtype, before=old_answer, after=new_answer, effect=effect, by=by))
+        if len(found) > MAX_LISTED_DIFFERENCES:
             break
     return found

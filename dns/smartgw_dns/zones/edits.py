@@ -23,19 +23,19 @@ from smartgw_dns.zones.zone import (
 )
 
 # DNSSEC records may coexist with a CNAME: RFC 2181 10.1, RFC 4034 2.5.
-BESIDE_CNAME = frozenset({CNAME, 24, 25, 30, 46, 47})  # SIG, KEY, NXT, RRSIG, NSEC
+ALLOWED_WITH_CNAME = frozenset({CNAME, 24, 25, 30, 46, 47})  # SIG, KEY, NXT, RRSIG, NSEC
 # Types limited to one record per name: RFC 2181 10.1, RFC 6672 2.4, RFC 1035 5.2, RFC 4034 4.
-SINGLE = frozenset({CNAME, DNAME, SOA, 30, 47})
+SINGLETON_TYPES = frozenset({CNAME, DNAME, SOA, 30, 47})
 # Bytes left for one RRset in a 65,535-byte message after the header, question, OPT and TSIG.
-LARGEST = 64_000
+MAX_RRSET_BYTES = 64_000
 # A name's types are searched linearly. BIND has the same limit (max-types-per-name).
-MOST_TYPES = 100
+MAX_TYPES_PER_NAME = 100
 # One record can create up to 126 names, mostly empty, that take 300 bytes of memory each.
-MOST_NAMES = 2_000_000
-_HALF = 1 << 31
+MAX_ZONE_NAMES = 2_000_000
+_HALF_SERIAL_RANGE = 1 << 31
 
 
-class Why(Enum):
+class ZoneRule(Enum):
     """The zone rule that a change violates. The API exposes the value."""
 
     OUT_OF_ZONE = "out_of_zone"
@@ -55,30 +55,30 @@ class Why(Enum):
     OUTLIVES_SIGNATURES = "outlives_signatures"
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """The description of the error, which follows the name."""
-        return _WORDS[self]
+        return _DESCRIPTIONS[self]
 
 
-_WORDS = {
-    Why.OUT_OF_ZONE: "is not in the zone",
-    Why.CNAME_AND_OTHER_DATA: (
+_DESCRIPTIONS = {
+    ZoneRule.OUT_OF_ZONE: "is not in the zone",
+    ZoneRule.CNAME_AND_OTHER_DATA: (
         "has a CNAME, which cannot coexist with other records (RFC 1034 3.6.2)"
     ),
-    Why.SEVERAL: "has several records of a type that allows only one",
-    Why.SOA_ELSEWHERE: "is not the zone apex, so it cannot have an SOA record",
-    Why.SOA_MISSING: "has no SOA record",
-    Why.NS_MISSING: "has no NS record",
-    Why.DNAME_AND_NS: "has both NS and DNAME, which is only allowed at the apex (RFC 6672 2.3)",
-    Why.TOO_LARGE: f"has an RRset that exceeds the response limit of {LARGEST} bytes",
-    Why.TOO_MANY: f"has records of more than {MOST_TYPES} types",
-    Why.ZONE_TOO_LARGE: "exceeds the maximum zone size; use fewer or shorter names and records",
-    Why.DNSSEC_RECORDS: "has keys, signatures or NSEC records; remove them, because the gateway "
+    ZoneRule.SEVERAL: "has several records of a type that allows only one",
+    ZoneRule.SOA_ELSEWHERE: "is not the zone apex, so it cannot have an SOA record",
+    ZoneRule.SOA_MISSING: "has no SOA record",
+    ZoneRule.NS_MISSING: "has no NS record",
+    ZoneRule.DNAME_AND_NS: "has both NS and DNAME, which is only allowed at the apex (RFC 6672 2.3)",
+    ZoneRule.TOO_LARGE: f"has an RRset that exceeds the response limit of {MAX_RRSET_BYTES} bytes",
+    ZoneRule.TOO_MANY: f"has records of more than {MAX_TYPES_PER_NAME} types",
+    ZoneRule.ZONE_TOO_LARGE: "exceeds the maximum zone size; use fewer or shorter names and records",
+    ZoneRule.DNSSEC_RECORDS: "has keys, signatures or NSEC records; remove them, because the gateway "
     "makes those of a signed zone",
-    Why.DS_WITHOUT_NS: "has a DS, which a signed zone allows only at a delegation (RFC 4035 2.4)",
-    Why.OBSOLETE_TYPE: "has records of an obsolete type, such as MB, which cannot be signed",
-    Why.WILDCARD_NS: "is a wildcard with NS, which resolvers cannot validate (RFC 4592 4.2)",
-    Why.OUTLIVES_SIGNATURES: "has a TTL above 30 days or an EXPIRE above 366 days, which is too "
+    ZoneRule.DS_WITHOUT_NS: "has a DS, which a signed zone allows only at a delegation (RFC 4035 2.4)",
+    ZoneRule.OBSOLETE_TYPE: "has records of an obsolete type, such as MB, which cannot be signed",
+    ZoneRule.WILDCARD_NS: "is a wildcard with NS, which resolvers cannot validate (RFC 4592 4.2)",
+    ZoneRule.OUTLIVES_SIGNATURES: "has a TTL above 30 days or an EXPIRE above 366 days, which is too "
     "long for a signed zone",
 }
 
@@ -86,9 +86,9 @@ _WORDS = {
 class EditRefused(ValueError):
     """A change violates a zone rule. Carries the rule and the name in wire format."""
 
-    def __init__(self, why: Why, owner: bytes) -> None:
-        super().__init__(f"{text_of(owner)} {why.words}")
-        self.why = why
+    def __init__(self, rule: ZoneRule, owner: bytes) -> None:
+        super().__init__(f"{text_of(owner)} {rule.description}")
+        self.rule = rule
         self.owner = owner
 
 
@@ -123,12 +123,12 @@ def edit(zone: Zone, changes: Iterable[Change]) -> Zone:
     `EditRefused`.
     """
     draft = _Draft(zone)
-    made = _finish(draft, changes)
+    updated = _finish(draft, changes)
     if all(zone.entries.get(key) == entry for key, entry in draft.changed.items()):
         return zone
-    if is_higher(made.serial, zone.serial):
-        return made
-    return edit_serial(made, next_serial(zone.serial))
+    if is_higher(updated.serial, zone.serial):
+        return updated
+    return edit_serial(updated, next_serial(zone.serial))
 
 
 def apply(zone: Zone, changes: Iterable[Change]) -> Zone:
@@ -143,9 +143,9 @@ def edit_serial(zone: Zone, serial: int) -> Zone:
     """Return the zone with this serial."""
     soa = zone.soa
     rdata = soa.rdatas[0]
-    raised = RRset(SOA, soa.ttl, (rdata[:-20] + serial.to_bytes(4, "big") + rdata[-16:],))
+    new_soa = RRset(SOA, soa.ttl, (rdata[:-20] + serial.to_bytes(4, "big") + rdata[-16:],))
     draft = _Draft(zone)
-    draft.put(Change(zone.apex.owner, SOA, raised))
+    draft.put(Change(zone.apex.owner, SOA, new_soa))
     return draft.zone()
 
 
@@ -155,12 +155,12 @@ def difference(old: Zone, new: Zone) -> tuple[Change, ...]:
     for key, entry in new.sorted():
         before = old.entries.get(key)
         if before is not entry:
-            was = {rrset.rdtype: rrset for rrset in before.rrsets} if before else {}
-            now = {rrset.rdtype: rrset for rrset in entry.rrsets}
+            old_rrsets = {rrset.rdtype: rrset for rrset in before.rrsets} if before else {}
+            new_rrsets = {rrset.rdtype: rrset for rrset in entry.rrsets}
             found += [
-                Change(entry.owner, rdtype, now.get(rdtype))
-                for rdtype in sorted({*was, *now})
-                if was.get(rdtype) != now.get(rdtype)
+                Change(entry.owner, rdtype, new_rrsets.get(rdtype))
+                for rdtype in sorted({*old_rrsets, *new_rrsets})
+                if old_rrsets.get(rdtype) != new_rrsets.get(rdtype)
             ]
     for key, entry in old.sorted():
         if new.entries.get(key) is None:
@@ -175,50 +175,50 @@ def next_serial(serial: int) -> int:
 
 def is_higher(serial: int, than: int) -> bool:
     """Compare serials (RFC 1982 3.2). Return False if the result is undefined."""
-    return 0 < (serial - than) % (1 << 32) < _HALF
+    return 0 < (serial - than) % (1 << 32) < _HALF_SERIAL_RANGE
 
 
-def refusal(rdtypes: frozenset[int], *, at_apex: bool) -> Why | None:
+def violated_rule(rdtypes: frozenset[int], *, at_apex: bool) -> ZoneRule | None:
     """Return the rule that forbids these types at one name, or None."""
-    if CNAME in rdtypes and not rdtypes <= BESIDE_CNAME:
-        return Why.CNAME_AND_OTHER_DATA
+    if CNAME in rdtypes and not rdtypes <= ALLOWED_WITH_CNAME:
+        return ZoneRule.CNAME_AND_OTHER_DATA
     if SOA in rdtypes and not at_apex:
-        return Why.SOA_ELSEWHERE
+        return ZoneRule.SOA_ELSEWHERE
     if DNAME in rdtypes and NS in rdtypes and not at_apex:
-        return Why.DNAME_AND_NS
-    if len(rdtypes) > MOST_TYPES:
-        return Why.TOO_MANY
+        return ZoneRule.DNAME_AND_NS
+    if len(rdtypes) > MAX_TYPES_PER_NAME:
+        return ZoneRule.TOO_MANY
     return None
 
 
 def _finish(draft: "_Draft", changes: Iterable[Change]) -> Zone:
     for change in changes:
         draft.put(change)
-        if len(draft.changed) > MOST_NAMES:
-            raise EditRefused(Why.ZONE_TOO_LARGE, draft.origin)
+        if len(draft.changed) > MAX_ZONE_NAMES:
+            raise EditRefused(ZoneRule.ZONE_TOO_LARGE, draft.origin)
     for key, entry in draft.changed.items():
         if entry is not None:
             _check(entry, at_apex=key == draft.origin)
     apex = draft.get(draft.origin)
-    for rdtype, why in ((SOA, Why.SOA_MISSING), (NS, Why.NS_MISSING)):
+    for rdtype, rule in ((SOA, ZoneRule.SOA_MISSING), (NS, ZoneRule.NS_MISSING)):
         if apex is None or apex.get(rdtype) is None:
-            raise EditRefused(why, draft.origin)
+            raise EditRefused(rule, draft.origin)
     zone = draft.zone()
-    if zone.entries.size > MOST_NAMES:
-        raise EditRefused(Why.ZONE_TOO_LARGE, draft.origin)
+    if zone.entries.size > MAX_ZONE_NAMES:
+        raise EditRefused(ZoneRule.ZONE_TOO_LARGE, draft.origin)
     return zone
 
 
 def _check(entry: Entry, *, at_apex: bool) -> None:
-    why = refusal(frozenset(rrset.rdtype for rrset in entry.rrsets), at_apex=at_apex)
+    rule = violated_rule(frozenset(rrset.rdtype for rrset in entry.rrsets), at_apex=at_apex)
     for rrset in entry.rrsets:
-        if rrset.rdtype in SINGLE and len(rrset.rdatas) > 1:
-            why = Why.SEVERAL
+        if rrset.rdtype in SINGLETON_TYPES and len(rrset.rdatas) > 1:
+            rule = ZoneRule.SEVERAL
         # Each record has 12 bytes of overhead: owner pointer, type, class, TTL and length.
-        if sum(len(rdata) + 12 for rdata in rrset.rdatas) > LARGEST:
-            why = Why.TOO_LARGE
-    if why:
-        raise EditRefused(why, entry.owner)
+        if sum(len(rdata) + 12 for rdata in rrset.rdatas) > MAX_RRSET_BYTES:
+            rule = ZoneRule.TOO_LARGE
+    if rule:
+        raise EditRefused(rule, entry.owner)
 
 
 class _Draft:
@@ -248,12 +248,12 @@ class _Draft:
         owner, rdtype, rrset = change.owner, change.rdtype, change.rrset
         key = owner.lower()
         if not within(key, self.origin):
-            raise EditRefused(Why.OUT_OF_ZONE, owner)
+            raise EditRefused(ZoneRule.OUT_OF_ZONE, owner)
         entry = self.get(key)
         if entry is None:
             if rrset is None:
                 return
-            self._join(parent(owner), key)
+            self._attach_to_parent(parent(owner), key)
             entry = Entry(key if key == owner else owner, (), 0)
         rrsets = [r for r in entry.rrsets if r.rdtype != rdtype]
         self.records -= sum(len(r.rdatas) for r in entry.rrsets if r.rdtype == rdtype)
@@ -272,17 +272,17 @@ class _Draft:
             return
         self.changed[key] = None
         if key != self.origin:
-            above = self.get(parent(key))
-            assert above is not None, "the parent of an entry has one"
-            self._set(parent(key), Entry(above.owner, above.rrsets, above.children - 1))
+            parent_entry = self.get(parent(key))
+            assert parent_entry is not None, "the parent of an entry has one"
+            self._set(parent(key), Entry(parent_entry.owner, parent_entry.rrsets, parent_entry.children - 1))
 
-    def _join(self, owner: bytes, child: bytes) -> None:
+    def _attach_to_parent(self, owner: bytes, child: bytes) -> None:
         """Add a new entry to the count of its parent, which is created if necessary."""
         if child == self.origin:
             return
         key = owner.lower()
         entry = self.get(key)
         if entry is None:
-            self._join(parent(owner), key)
+            self._attach_to_parent(parent(owner), key)
             entry = Entry(key if key == owner else owner, (), 0)
         self.changed[key] = Entry(entry.owner, entry.rrsets, entry.children + 1)

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from smartgw_dns.zones.catalog import AAAA, NXDOMAIN, TARGET_AT, A, Catalog, target_of
+from smartgw_dns.zones.catalog import AAAA, NXDOMAIN, TARGET_OFFSETS, A, Catalog, target_of
 from smartgw_dns.zones.zone import (
     ASTERISK,
     CNAME,
     DNAME,
     NS,
     Entry,
-    Fit,
+    MatchKind,
     Zone,
     parent,
     text_of,
@@ -63,33 +63,33 @@ class Finding:
 def lint(zone: Zone) -> Iterator[Finding]:
     """Yield all warnings about a zone, in canonical order of names."""
     catalog = Catalog.of([zone])
-    yield from _providers(zone)
+    yield from _check_providers(zone)
     for key, entry in zone.sorted():
-        place = zone.place(key)
-        if place.fit is Fit.DNAME or (place.fit is Fit.CUT and place.key != key):
+        place = zone.match(key)
+        if place.fit is MatchKind.DNAME or (place.fit is MatchKind.CUT and place.key != key):
             if not _is_glue(entry, place.fit):
-                words = f"is hidden by {text_of(place.key)}, which is delegated or redirected"
-                yield _finding(Advice.HIDDEN, entry, words)
+                description = f"is hidden by {text_of(place.key)}, which is delegated or redirected"
+                yield _finding(Advice.HIDDEN, entry, description)
             continue
         if entry.get(CNAME):
-            yield from _alias(catalog, entry)
+            yield from _check_alias(catalog, entry)
         if key.startswith(ASTERISK) and (entry.get(NS) or entry.get(DNAME)):
-            words = "is a wildcard with NS or DNAME, whose behavior is undefined (RFC 4592 4.2)"
-            yield _finding(Advice.UNDEFINED_WILDCARD, entry, words)
+            description = "is a wildcard with NS or DNAME, whose behavior is undefined (RFC 4592 4.2)"
+            yield _finding(Advice.UNDEFINED_WILDCARD, entry, description)
         if not entry.rrsets:
-            yield from _shadowed(zone, key, entry)
-        yield from _targets(zone, key, entry)
+            yield from _check_shadowing(zone, key, entry)
+        yield from _check_targets(zone, key, entry)
 
 
-def _finding(advice: Advice, entry: Entry, words: str) -> Finding:
-    return Finding(advice, entry.owner, f"{text_of(entry.owner)} {words}")
+def _finding(advice: Advice, entry: Entry, description: str) -> Finding:
+    return Finding(advice, entry.owner, f"{text_of(entry.owner)} {description}")
 
 
-def _is_glue(entry: Entry, fit: Fit) -> bool:
-    return fit is Fit.CUT and all(rrset.rdtype in (A, AAAA) for rrset in entry.rrsets)
+def _is_glue(entry: Entry, fit: MatchKind) -> bool:
+    return fit is MatchKind.CUT and all(rrset.rdtype in (A, AAAA) for rrset in entry.rrsets)
 
 
-def _alias(catalog: Catalog, entry: Entry) -> Iterator[Finding]:
+def _check_alias(catalog: Catalog, entry: Entry) -> Iterator[Finding]:
     answer = catalog.lookup_wire(entry.owner, A)
     if answer.rcode == NXDOMAIN:
         target = answer.steps[-1].name
@@ -104,51 +104,51 @@ def _alias(catalog: Catalog, entry: Entry) -> Iterator[Finding]:
         yield _finding(Advice.LOOP, entry, "is part of a CNAME loop")
 
 
-def _providers(zone: Zone) -> Iterator[Finding]:
+def _check_providers(zone: Zone) -> Iterator[Finding]:
     """Warn of name servers of a previous provider."""
     servers = zone.apex.get(NS)
     assert servers is not None, "a zone has name servers"
     for server in map(text_of, servers.rdatas):
         if _PROVIDERS.match(server):
             name = text_of(zone.origin)[:-1] or "."
-            words = (
+            description = (
                 f"lists {server}, a DNS provider's name server; to use your own, run: smartgw "
                 f"zones create {name} --nameserver NAME"
             )
-            yield _finding(Advice.PROVIDER, zone.apex, words)
+            yield _finding(Advice.PROVIDER, zone.apex, description)
             return
 
 
-def _shadowed(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
+def _check_shadowing(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
     """Warn of an empty name that hides a wildcard."""
     wildcard = zone.entries.get(ASTERISK + parent(key)) if key != zone.origin else None
     if wildcard is not None and wildcard.rrsets and not key.startswith(ASTERISK):
-        words = f"exists without records, so {text_of(wildcard.owner)} does not answer for it"
-        yield _finding(Advice.SHADOWED, entry, words)
+        description = f"exists without records, so {text_of(wildcard.owner)} does not answer for it"
+        yield _finding(Advice.SHADOWED, entry, description)
 
 
-def _targets(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
+def _check_targets(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
     """Warn of servers without an address: RFC 2181 10.3, and missing glue of a delegation."""
     for rrset in entry.rrsets:
-        at = TARGET_AT.get(rrset.rdtype)
+        at = TARGET_OFFSETS.get(rrset.rdtype)
         for rdata in rrset.rdatas if at is not None else ():
             target = target_of(rdata, at or 0)
             if len(target) == 1 or not within(target.lower(), zone.origin):
                 continue
             name = f"{type_text(rrset.rdtype)} {text_of(target)}"
-            place = zone.place(target.lower())
-            found = place.entry if place.fit in (Fit.EXACT, Fit.WILDCARD) else None
+            place = zone.match(target.lower())
+            found = place.entry if place.fit in (MatchKind.EXACT, MatchKind.WILDCARD) else None
             if rrset.rdtype == NS and key != zone.origin and within(target.lower(), key):
                 glue = zone.entries.get(target.lower())
                 if glue is None or not (glue.get(A) or glue.get(AAAA)):
                     yield _finding(Advice.NO_GLUE, entry, f"has {name}, which has no glue record")
             elif found is not None and found.get(CNAME):
                 yield _finding(Advice.TARGET_IS_ALIAS, entry, f"has {name}, which is an alias")
-            elif place.fit is Fit.MISSING or (found and not (found.get(A) or found.get(AAAA))):
+            elif place.fit is MatchKind.MISSING or (found and not (found.get(A) or found.get(AAAA))):
                 yield _finding(Advice.NO_ADDRESS, entry, f"has {name}, which has no address")
 
 
-_LEADING = frozenset({A, AAAA, CNAME, DNAME, NS})
+_RESOLVING_TYPES = frozenset({A, AAAA, CNAME, DNAME, NS})
 
 Shadow = tuple[str, tuple[str, ...]]
 """A label below the wildcard's domain, and the types of its records."""
@@ -160,15 +160,15 @@ def shadows(zone: Zone, base: bytes) -> Iterator[Shadow | None]:
     None is yielded for every other name, so that the caller can pause in a large zone.
     """
     wildcard = zone.entries.get(ASTERISK + base)
-    if wildcard is None or not _leads(wildcard):
+    if wildcard is None or not _resolves(wildcard):
         return
     for key, entry in zone.entries.items():
-        if len(key) <= len(base) or parent(key) != base or _leads(entry):
+        if len(key) <= len(base) or parent(key) != base or _resolves(entry):
             yield None
         else:
             label = key[1 : 1 + key[0]].decode("ascii", "replace")
             yield label, tuple(type_text(rrset.rdtype) for rrset in entry.rrsets)
 
 
-def _leads(entry: Entry) -> bool:
-    return any(rrset.rdtype in _LEADING for rrset in entry.rrsets)
+def _resolves(entry: Entry) -> bool:
+    return any(rrset.rdtype in _RESOLVING_TYPES for rrset in entry.rrsets)

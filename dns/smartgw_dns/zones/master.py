@@ -18,10 +18,10 @@ import dns.tokenizer
 import dns.ttl
 
 from smartgw_dns.zones.catalog import AAAA, A
-from smartgw_dns.zones.edits import LARGEST, SINGLE, Change, EditRefused, Why, build, refusal
+from smartgw_dns.zones.edits import MAX_RRSET_BYTES, SINGLETON_TYPES, Change, EditRefused, ZoneRule, build, violated_rule
 from smartgw_dns.zones.records import (
     ASCII_NAMES,
-    LONGEST_TTL,
+    MAX_TTL,
     RecordRefused,
     distinct,
     parse_rdata,
@@ -29,25 +29,25 @@ from smartgw_dns.zones.records import (
 )
 from smartgw_dns.zones.zone import SOA, RRset, Zone, name_of, text_of, type_text, wire_of, within
 
-MOST_RECORDS = 1_000_000
+MAX_ZONE_RECORDS = 1_000_000
 # Stops a short line from costing more than a long file. BIND has no limit, but a /16 is enough.
-MOST_GENERATED = 65_536
-MOST_GENERATED_TEXT = 32 << 20  # characters of their owners and rdata
-_LONGEST_TEMPLATE = 300_000  # the longest rdata, with every byte escaped as \\ddd
+MAX_GENERATED_RECORDS = 65_536
+MAX_GENERATED_CHARS = 32 << 20  # characters of their owners and rdata
+_MAX_TEMPLATE_CHARS = 300_000  # the longest rdata, with every byte escaped as \\ddd
 # Each TXT string takes at least one byte, and an NSEC can list 65,536 types.
-_MOST_WORDS = 70_000
+_MAX_TOKENS = 70_000
 _FAMILIES = {A: dns.inet.AF_INET, AAAA: dns.inet.AF_INET6}
-_WIDEST = 127  # digits in a $GENERATE number, as in BIND
+_MAX_WIDTH = 127  # digits in a $GENERATE number, as in BIND
 _CLASSES = re.compile(r"(?:IN|CH|HS|CS|NONE|ANY|CLASS\d{1,5})\Z", re.IGNORECASE)
-_OURS = {"IN", "CLASS1"}
+_SUPPORTED_CLASSES = {"IN", "CLASS1"}
 _RANGE = re.compile(r"(\d{1,10})-(\d{1,10})(?:/(\d{1,10}))?")
 _COUNTER = re.compile(
     r"\\(?P<escaped>.)|\$(?:(?P<dollar>\$)|"
     r"\{(?P<offset>[+-]?\d{1,10})(?:,(?P<width>\d{1,3})(?:,(?P<base>[doxX]))?)?\})?",
     re.DOTALL,
 )
-_STEP = 10_000
-_FEW = 8  # RRsets up to this many records are summed again on each addition
+_PROGRESS_INTERVAL = 10_000
+_SMALL_RRSET = 8  # RRsets up to this many records are summed again on each addition
 
 
 class MasterRefused(ValueError):
@@ -59,18 +59,18 @@ class MasterRefused(ValueError):
         rule: the violated zone rule, or None for a syntax error.
     """
 
-    def __init__(self, line: int, message: str, why: Why | None = None) -> None:
+    def __init__(self, line: int, message: str, rule: ZoneRule | None = None) -> None:
         super().__init__(f"line {line}: {message}" if line else message)
         self.line = line
-        self.told = message
-        self.why = why
+        self.detail = message
+        self.rule = rule
 
 
 def read(
     text: str,
     origin: bytes | None = None,
     *,
-    most_records: int = MOST_RECORDS,
+    max_records: int = MAX_ZONE_RECORDS,
     progress: Callable[[int], None] | None = None,
 ) -> Zone:
     """Parse a master file into a zone. Raises `MasterRefused`.
@@ -80,14 +80,14 @@ def read(
         max_records: maximum number of records.
         progress: called with the number of records after every 10,000.
     """
-    reader = Reader(BoundedTokenizer(text, idna_codec=ASCII_NAMES), origin, most_records, progress)
+    reader = Reader(BoundedTokenizer(text, idna_codec=ASCII_NAMES), origin, max_records, progress)
     changes = reader.changes()
     if reader.zone is None:
-        raise MasterRefused(0, "the file has no record", Why.SOA_MISSING)
+        raise MasterRefused(0, "the file has no record", ZoneRule.SOA_MISSING)
     try:
         return build(reader.zone, changes)
     except EditRefused as error:
-        raise MasterRefused(0, str(error), error.why) from error
+        raise MasterRefused(0, str(error), error.rule) from error
 
 
 def write(zone: Zone) -> Iterator[str]:
@@ -117,10 +117,10 @@ def rdata_text(rdtype: int, wire: bytes) -> str:
         return dns.inet.inet_ntop(family, wire)
     text = dns.rdata.from_wire(dns.rdataclass.IN, code, wire, 0, len(wire)).to_text()
     try:
-        same = dns.rdata.from_text(dns.rdataclass.IN, code, text).to_wire() == wire
+        round_trips = dns.rdata.from_text(dns.rdataclass.IN, code, text).to_wire() == wire
     except (dns.exception.DNSException, ValueError):
-        same = False
-    return text if same else f"\\# {len(wire)} {wire.hex()}"
+        round_trips = False
+    return text if round_trips else f"\\# {len(wire)} {wire.hex()}"
 
 
 class BoundedTokenizer(dns.tokenizer.Tokenizer):
@@ -133,8 +133,8 @@ class BoundedTokenizer(dns.tokenizer.Tokenizer):
 
     def get(self, want_leading: bool = False, want_comment: bool = False) -> dns.tokenizer.Token:
         self.count += 1
-        if self.count > _MOST_WORDS:
-            raise ValueError(f"more than {_MOST_WORDS} words")
+        if self.count > _MAX_TOKENS:
+            raise ValueError(f"more than {_MAX_TOKENS} words")
         return super().get(want_leading, want_comment)
 
 
@@ -145,7 +145,7 @@ class Reader:
         self,
         tok: BoundedTokenizer,
         origin: bytes | None,
-        most_records: int = MOST_RECORDS,
+        max_records: int = MAX_ZONE_RECORDS,
         progress: Callable[[int], None] | None = None,
     ) -> None:
         self.tok = tok
@@ -154,7 +154,7 @@ class Reader:
         self.owner: bytes | None = None
         self.default_ttl: int | None = None
         self.last_ttl: int | None = None
-        self.most_records = most_records
+        self.max_records = max_records
         self.progress = progress
         self.generated = self.generated_text = 0
         self.records = 0
@@ -174,10 +174,10 @@ class Reader:
         except MasterRefused:
             raise
         except (RecordRefused, dns.exception.DNSException, ValueError) as error:
-            raise self._fault(str(error) or type(error).__name__) from error
-        return self._taken()
+            raise self._error(str(error) or type(error).__name__) from error
+        return self._drain_changes()
 
-    def _taken(self) -> Iterator[Change]:
+    def _drain_changes(self) -> Iterator[Change]:
         while self.sets:
             _, sets = self.sets.popitem()
             for found in sets:
@@ -188,8 +188,8 @@ class Reader:
                 else:
                     yield found
 
-    def _fault(self, message: str, why: Why | None = None) -> MasterRefused:
-        return MasterRefused(self.line, message, why)
+    def _error(self, message: str, rule: ZoneRule | None = None) -> MasterRefused:
+        return MasterRefused(self.line, message, rule)
 
     def _entry(self) -> bool:
         """Parse one entry. Return False at the end of the file."""
@@ -213,7 +213,7 @@ class Reader:
     def _name(self, token: dns.tokenizer.Token) -> dns.name.Name:
         name = self.tok.as_name(token, self.origin)
         if not name.is_absolute():
-            raise self._fault(f"{name} is a relative name, but there is no $ORIGIN")
+            raise self._error(f"{name} is a relative name, but there is no $ORIGIN")
         return name
 
     def _directive(self, word: str) -> None:
@@ -225,15 +225,15 @@ class Reader:
             self._generate()
             return
         elif word == "$INCLUDE":
-            raise self._fault("$INCLUDE is refused; put the records in this file")
+            raise self._error("$INCLUDE is refused; put the records in this file")
         else:
-            raise self._fault(f"there is no directive {word[:64]}")
+            raise self._error(f"there is no directive {word[:64]}")
         self.tok.get_eol()
 
     def _ttl(self, text: str) -> int:
         ttl = dns.ttl.from_text(text)
-        if ttl > LONGEST_TTL:
-            raise self._fault(f"the TTL is longer than {LONGEST_TTL} s (RFC 2181 8)")
+        if ttl > MAX_TTL:
+            raise self._error(f"the TTL is longer than {MAX_TTL} s (RFC 2181 8)")
         return self.ttls.setdefault(ttl, ttl)
 
     def _head(self, token: dns.tokenizer.Token) -> tuple[int | None, int]:
@@ -243,20 +243,20 @@ class Reader:
             if ttl is None and token.value[:1].isdigit():
                 ttl = self.last_ttl = self._ttl(token.value)
             elif not seen_class and _CLASSES.match(token.value):
-                if token.value.upper() not in _OURS:
-                    raise self._fault(f"the class is {token.value}, but only IN is supported")
+                if token.value.upper() not in _SUPPORTED_CLASSES:
+                    raise self._error(f"the class is {token.value}, but only IN is supported")
                 seen_class = True
             else:
                 return ttl, self._type(token.value)
             token = self.tok.get()
-        raise self._fault("the line has no record type")
+        raise self._error("the line has no record type")
 
     def _type(self, word: str) -> int:
         return read_type(word)
 
     def _record(self, token: dns.tokenizer.Token) -> None:
         if self.owner is None:
-            raise self._fault("the first record has no owner")
+            raise self._error("the first record has no owner")
         ttl, rdtype = self._head(token)
         self._add(self.owner, ttl, rdtype, self._rdata(rdtype, self.tok))
 
@@ -264,8 +264,8 @@ class Reader:
         try:
             rdata = parse_rdata(rdtype, tok, self.origin).to_wire()
         except (dns.exception.DNSException, ValueError) as error:
-            words = str(error) or type(error).__name__
-            raise self._fault(f"invalid {type_text(rdtype)} rdata: {words}") from error
+            cause = str(error) or type(error).__name__
+            raise self._error(f"invalid {type_text(rdtype)} rdata: {cause}") from error
         assert rdata is not None, "rdata written to no file is returned"
         return rdata
 
@@ -275,52 +275,52 @@ class Reader:
             ttl = self.default_ttl if self.default_ttl is not None else self.last_ttl
         if ttl is None and rdtype == SOA:
             # RFC 1035 3.3.13: MINIMUM was originally the default TTL.
-            ttl = self.last_ttl = min(int.from_bytes(rdata[-4:], "big"), LONGEST_TTL)
+            ttl = self.last_ttl = min(int.from_bytes(rdata[-4:], "big"), MAX_TTL)
         if ttl is None:
-            raise self._fault("the record has no TTL, and there is no $TTL")
+            raise self._error("the record has no TTL, and there is no $TTL")
         key = owner.lower()
         sets = self.sets.get(key, ())
         before = next((found.rrset for found in sets if found.rdtype == rdtype), None)
-        self._weigh(key, rdtype, (*(before.rdatas if before else ()), rdata))
+        self._check_size(key, rdtype, (*(before.rdatas if before else ()), rdata))
         if before is None:
             rdtypes = frozenset({rdtype, *(found.rdtype for found in sets)})
-            why = refusal(rdtypes, at_apex=key == self._apex)
-            if why:
-                raise self._fault(f"{text_of(owner)} {why.words}", why)
-            made = Change(key if key == owner else owner, rdtype, RRset(rdtype, ttl, (rdata,)))
-            self.sets[key] = (*sets, made)
+            rule = violated_rule(rdtypes, at_apex=key == self._apex)
+            if rule:
+                raise self._error(f"{text_of(owner)} {rule.description}", rule)
+            change = Change(key if key == owner else owner, rdtype, RRset(rdtype, ttl, (rdata,)))
+            self.sets[key] = (*sets, change)
             return
         rdatas = (*before.rdatas, rdata)
-        if rdtype in SINGLE and len(distinct(rdtype, rdatas)) > 1:
+        if rdtype in SINGLETON_TYPES and len(distinct(rdtype, rdatas)) > 1:
             message = f"{text_of(owner)} has a second {type_text(rdtype)} record"
-            raise self._fault(message, Why.SEVERAL)
+            raise self._error(message, ZoneRule.SEVERAL)
         # RFC 2181 5.2: an RRset has a single TTL, so use the lowest.
-        made = Change(sets[0].owner, rdtype, RRset(rdtype, min(ttl, before.ttl), rdatas))
-        self.sets[key] = tuple(made if found.rdtype == rdtype else found for found in sets)
+        change = Change(sets[0].owner, rdtype, RRset(rdtype, min(ttl, before.ttl), rdatas))
+        self.sets[key] = tuple(change if found.rdtype == rdtype else found for found in sets)
 
-    def _weigh(self, key: bytes, rdtype: int, rdatas: tuple[bytes, ...]) -> None:
+    def _check_size(self, key: bytes, rdtype: int, rdatas: tuple[bytes, ...]) -> None:
         """Reject an RRset that is too large for a response, at 12 bytes plus rdata per record."""
-        if len(rdatas) <= _FEW:
+        if len(rdatas) <= _SMALL_RRSET:
             size = sum(len(rdata) + 12 for rdata in rdatas)
         else:
             size = self.sizes[key, rdtype] + len(rdatas[-1]) + 12
-        if len(rdatas) >= _FEW:
+        if len(rdatas) >= _SMALL_RRSET:
             self.sizes[key, rdtype] = size
-        if size > LARGEST:
-            raise self._fault(f"{text_of(key)} {Why.TOO_LARGE.words}", Why.TOO_LARGE)
+        if size > MAX_RRSET_BYTES:
+            raise self._error(f"{text_of(key)} {ZoneRule.TOO_LARGE.description}", ZoneRule.TOO_LARGE)
 
     def _admit(self, owner: bytes, rdtype: int) -> None:
         if self.zone is None:
             if rdtype != SOA:
-                raise self._fault("the first record is not the SOA", Why.SOA_MISSING)
+                raise self._error("the first record is not the SOA", ZoneRule.SOA_MISSING)
             self.zone = owner
         if not within(owner.lower(), self._apex):
-            message = f"{text_of(owner)} {Why.OUT_OF_ZONE.words} {text_of(self.zone)}"
-            raise self._fault(message, Why.OUT_OF_ZONE)
+            message = f"{text_of(owner)} {ZoneRule.OUT_OF_ZONE.description} {text_of(self.zone)}"
+            raise self._error(message, ZoneRule.OUT_OF_ZONE)
         self.records += 1
-        if self.records > self.most_records:
-            raise self._fault(f"the zone has more than {self.most_records} records")
-        if self.progress is not None and self.records % _STEP == 0:
+        if self.records > self.max_records:
+            raise self._error(f"the zone has more than {self.max_records} records")
+        if self.progress is not None and self.records % _PROGRESS_INTERVAL == 0:
             self.progress(self.records)
 
     @property
@@ -336,21 +336,21 @@ class Reader:
         match = _RANGE.fullmatch(self.tok.get_identifier())
         start, stop, step = (int(part or 1) for part in match.groups()) if match else (1, 0, 1)
         if stop < start or step < 1:
-            raise self._fault("$GENERATE has no range such as 0-255 or 0-254/2")
+            raise self._error("$GENERATE has no range such as 0-255 or 0-254/2")
         owner = self.tok.get()
         ttl, rdtype = self._head(self.tok.get())
         rdata = self.tok.get().value
         self.tok.get_eol()
         self.generated += (stop - start) // step + 1
-        if self.generated > MOST_GENERATED:
-            raise self._fault(f"$GENERATE makes more than {MOST_GENERATED} records")
-        if max(len(owner.value), len(rdata)) > _LONGEST_TEMPLATE:
-            raise self._fault(f"$GENERATE has a part of more than {_LONGEST_TEMPLATE} characters")
+        if self.generated > MAX_GENERATED_RECORDS:
+            raise self._error(f"$GENERATE makes more than {MAX_GENERATED_RECORDS} records")
+        if max(len(owner.value), len(rdata)) > _MAX_TEMPLATE_CHARS:
+            raise self._error(f"$GENERATE has a part of more than {_MAX_TEMPLATE_CHARS} characters")
         for number in range(start, stop + 1, step):
             name, data = self._substitute(owner.value, number), self._substitute(rdata, number)
             self.generated_text += len(name) + len(data)
-            if self.generated_text > MOST_GENERATED_TEXT:
-                raise self._fault(f"$GENERATE makes more than {MOST_GENERATED_TEXT} characters")
+            if self.generated_text > MAX_GENERATED_CHARS:
+                raise self._error(f"$GENERATE makes more than {MAX_GENERATED_CHARS} characters")
             token = dns.tokenizer.Token(owner.ttype, name)
             self.owner = wire_of(self._name(token))
             tok = dns.tokenizer.Tokenizer(data, idna_codec=ASCII_NAMES)
@@ -359,14 +359,14 @@ class Reader:
     def _substitute(self, template: str, number: int) -> str:
         r"""Replace `$` and `${offset,width,base}` by the counter. `$$` and `\$` stand for `$`."""
 
-        def shown(match: re.Match[str]) -> str:
+        def expand(match: re.Match[str]) -> str:
             if match["escaped"]:
                 return "$" if match["escaped"] == "$" else match[0]
             if match["dollar"]:
                 return "$"
             width = int(match["width"] or 0)
-            if width > _WIDEST:
-                raise self._fault(f"$GENERATE has a number wider than {_WIDEST} digits")
+            if width > _MAX_WIDTH:
+                raise self._error(f"$GENERATE has a number wider than {_MAX_WIDTH} digits")
             return format(number + int(match["offset"] or 0), match["base"] or "d").zfill(width)
 
-        return _COUNTER.sub(shown, template)
+        return _COUNTER.sub(expand, template)

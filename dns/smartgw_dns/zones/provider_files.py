@@ -14,7 +14,7 @@ import dns.tokenizer
 
 from smartgw_dns.zones import records
 from smartgw_dns.zones.catalog import AAAA, A
-from smartgw_dns.zones.edits import Change, EditRefused, Why, build
+from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, build
 from smartgw_dns.zones.master import BoundedTokenizer, MasterRefused, Reader
 from smartgw_dns.zones.records import ASCII_NAMES
 from smartgw_dns.zones.zone import (
@@ -23,9 +23,9 @@ from smartgw_dns.zones.zone import (
     NS,
     ROOT,
     SOA,
-    Fit,
+    MatchKind,
     Zone,
-    starts,
+    label_offsets,
     text_of,
     type_text,
     within,
@@ -36,7 +36,7 @@ _REDIRECTS: Final = frozenset(
     ("FRAME", "HTTPRED", "MXE", "POOL", "URL", "URL301", "URL302", "URLFWD", "WINS", "WINSR", "WR")
 )
 """Provider-specific record types: resolved aliases, and services that are not DNS data."""
-_PUBLIC: Final = frozenset(
+_COMMON_TLDS: Final = frozenset(
     (
         "app",
         "arpa",
@@ -77,13 +77,13 @@ _AUTOMATIC_TTL: Final = 300
 _OCTAL_ASTERISK: Final = "\\052."
 """Route 53's octal escape for `*.`, which a master file would read as "4"."""
 _MICROSOFT: Final = re.compile(r"[;\s]*Database file ")
-_STAMP: Final = re.compile(r"\[AGE:\d+\]")
+_AGE_STAMP: Final = re.compile(r"\[AGE:\d+\]")
 _TAG: Final = re.compile(r"\s?[a-z]{1,6}=")
 """What follows a `;` in DKIM and DMARC records."""
 _PLACEHOLDER: Final = r"YOUR\@NAMESERVER"
 """The name server placeholder in old Cloudflare exports."""
 _CLOUDFLARE: Final = "\n;; Domain:", "; cf_tags="
-_LINES, _SHOWN = 20, 1_000
+_MAX_REPORTED_LINES, _MAX_REPORTED_CHARS = 20, 1_000
 """Maximum line numbers and characters to include in an error message."""
 _RECORD: Final = r"^([^\s;$\"()][^\s;]*)(?:[ \t]+(?:IN|\d\w*|\[AGE:\d+\]))*[ \t]+{}[ \t(]"
 _SOA_LINE: Final = re.compile(_RECORD.format("SOA"), re.IGNORECASE | re.MULTILINE)
@@ -98,16 +98,16 @@ def read(text: str, origin: bytes, present: Zone | None = None) -> Zone:
     """
     tokenizer = _Tokenizer(text, origin)
     zone = _read(text, tokenizer, origin, present)
-    lacking = [name for name in tokenizer.relative if not _is_there(zone, name.key)]
-    if not lacking:
+    missing = [name for name in tokenizer.relative if not _name_exists(zone, name.key)]
+    if not missing:
         return zone
     servers = zone.apex.get(NS)
     assert servers is not None, "a zone has name servers"
-    if {rdata.lower() for rdata in servers.rdatas} <= {name.key for name in lacking}:
+    if {rdata.lower() for rdata in servers.rdatas} <= {name.key for name in missing}:
         # No name server would be reachable, so this provider must omit all trailing dots.
-        tokenizer = _Tokenizer(text, origin, frozenset(name.text for name in lacking))
+        tokenizer = _Tokenizer(text, origin, frozenset(name.text for name in missing))
         return _read(text, tokenizer, origin, present)
-    first, lines = lacking[0], sorted({name.line for name in lacking})[1 : _LINES + 1]
+    first, lines = missing[0], sorted({name.line for name in missing})[1 : _MAX_REPORTED_LINES + 1]
     more = f"; also check line {', '.join(map(str, lines))}" if lines else ""
     raise MasterRefused(
         first.line,
@@ -160,14 +160,14 @@ class _Tokenizer(BoundedTokenizer):
         relative: ambiguous names that can only be resolved at the end of the file.
     """
 
-    def __init__(self, text: str, zone: bytes, whole: frozenset[str] = frozenset()) -> None:
+    def __init__(self, text: str, zone: bytes, absolute_names: frozenset[str] = frozenset()) -> None:
         super().__init__(text, idna_codec=ASCII_NAMES)
         self.rdtype = self.line = 0
         self.relative: list[_Relative] = []
         self._zone = zone.lower()
-        self._whole = whole
+        self._absolute_names = absolute_names
         # A single label could equally be a name within the zone.
-        self._suffix = text_of(self._zone)[:-1] if len(starts(zone)) > 1 else None
+        self._suffix = text_of(self._zone)[:-1] if len(label_offsets(zone)) > 1 else None
 
     def as_name(
         self,
@@ -179,21 +179,21 @@ class _Tokenizer(BoundedTokenizer):
         text = token.value
         if text.startswith(_OCTAL_ASTERISK):
             text = f"*.{text.removeprefix(_OCTAL_ASTERISK)}"
-        looks_whole = False
+        seems_absolute = False
         if not text.endswith(".") and "." in text:
             last = text.rpartition(".")[2].lower()
-            looks_whole = last in _PUBLIC or (len(last) == 2 and last.isalpha())
-            contact = looks_whole and self.rdtype == SOA
-            if text in self._whole or contact or self._is_ours(text.lower()):
-                text, looks_whole = f"{text}.", False
+            seems_absolute = last in _COMMON_TLDS or (len(last) == 2 and last.isalpha())
+            contact = seems_absolute and self.rdtype == SOA
+            if text in self._absolute_names or contact or self._ends_with_zone(text.lower()):
+                text, seems_absolute = f"{text}.", False
         changed = dns.tokenizer.Token(token.ttype, text, token.has_escape)
         name = super().as_name(changed, origin, relativize, relativize_to)
-        if looks_whole and self.rdtype and name.is_absolute():
+        if seems_absolute and self.rdtype and name.is_absolute():
             key = b"".join(bytes((len(label),)) + label for label in name.labels).lower()
             self.relative.append(_Relative(text, key, self.line))
         return name
 
-    def _is_ours(self, text: str) -> bool:
+    def _ends_with_zone(self, text: str) -> bool:
         """Return whether a name ends with the zone's name, so that it is absolute."""
         suffix = self._suffix
         return suffix is not None and (text == suffix or text.endswith(f".{suffix}"))
@@ -206,14 +206,14 @@ class _Reader(Reader):
 
     def __init__(self, text: str, tok: _Tokenizer, origin: bytes) -> None:
         super().__init__(tok, origin)
-        self.automatic = any(mark in text for mark in _CLOUDFLARE)
+        self.automatic = any(marker in text for marker in _CLOUDFLARE)
         self.microsoft = bool(_MICROSOFT.match(text))
 
     def _ttl(self, text: str) -> int:
         return _AUTOMATIC_TTL if text == "1" and self.automatic else super()._ttl(text)
 
     def _head(self, token: dns.tokenizer.Token) -> tuple[int | None, int]:
-        while _STAMP.fullmatch(token.value):
+        while _AGE_STAMP.fullmatch(token.value):
             token = self.tok.get()
         return super()._head(token)
 
@@ -221,11 +221,11 @@ class _Reader(Reader):
         kind = word.upper()
         if kind in _ALIASES:
             assert self.owner is not None, "a record has an owner"
-            raise self._fault(
-                f"{word} is a provider-specific record type: {_addresses(self.owner)}"
+            raise self._error(
+                f"{word} is a provider-specific record type: {_address_hint(self.owner)}"
             )
         if kind in _REDIRECTS:
-            raise self._fault(
+            raise self._error(
                 f"{word} is a provider-specific service, not a DNS record: delete this line"
             )
         return super()._type(word)
@@ -234,7 +234,7 @@ class _Reader(Reader):
         self.tok.rdtype = rdtype
         self.tok.line = self.line
         try:
-            if rdtype in records.TEXTS and tok is self.tok:
+            if rdtype in records.TEXT_TYPES and tok is self.tok:
                 return self._text(rdtype)
             return super()._rdata(rdtype, tok)
         except MasterRefused as error:
@@ -242,9 +242,9 @@ class _Reader(Reader):
                 raise
             # GoDaddy exports the name of its own hosting product instead of an address.
             kind, name = type_text(rdtype), text_of(self.owner)[:-1]
-            told = error.told.rstrip(".")
-            message = f"{told}; `dig {name} {kind}` shows which address {name} has now"
-            raise self._fault(message) from error
+            detail = error.detail.rstrip(".")
+            message = f"{detail}; `dig {name} {kind}` shows which address {name} has now"
+            raise self._error(message) from error
         finally:
             self.tok.rdtype = 0
 
@@ -254,14 +254,14 @@ class _Reader(Reader):
         if found is None:
             return super()._rdata(rdtype, self.tok)
         strings = found.strings
-        if not found.quoted and all(len(piece) < records.LONGEST for piece in strings):
-            whole, rest = b" ".join(strings), found.comment or ""
-            if b"=" in whole and _TAG.match(rest):
-                raise self._fault(_quote(b"%b;%b" % (whole, rest.encode()), "a ;"))
-            if whole.startswith(b"v="):
-                strings = (whole,)
+        if not found.quoted and all(len(piece) < records.MAX_STRING_BYTES for piece in strings):
+            joined, rest = b" ".join(strings), found.comment or ""
+            if b"=" in joined and _TAG.match(rest):
+                raise self._error(_quote(b"%b;%b" % (joined, rest.encode()), "a ;"))
+            if joined.startswith(b"v="):
+                strings = (joined,)
             elif len(strings) > 1:
-                raise self._fault(_quote(whole, "blanks"))
+                raise self._error(_quote(joined, "blanks"))
         wire = records.text_rdata(
             rdtype, records.Strings(strings, quoted=True, comment=None)
         ).to_wire()
@@ -276,11 +276,11 @@ class _Reader(Reader):
             # Microsoft DNS writes a TTL only if it differs from the SOA's MINIMUM.
             self.default_ttl = int.from_bytes(rdata[-4:], "big")
         if rdtype == CNAME and owner.lower() == self._apex:
-            words = "has a CNAME, which cannot coexist with the SOA; the provider flattened it"
-            message = f"{text_of(owner)} {words}: {_addresses(owner)}"
-            raise self._fault(message, Why.CNAME_AND_OTHER_DATA)
+            problem = "has a CNAME, which cannot coexist with the SOA; the provider flattened it"
+            message = f"{text_of(owner)} {problem}: {_address_hint(owner)}"
+            raise self._error(message, ZoneRule.CNAME_AND_OTHER_DATA)
         if rdtype == NS and _PLACEHOLDER in text_of(rdata):
-            raise self._fault(
+            raise self._error(
                 f"{text_of(rdata)} is a placeholder: replace it with your name server"
             )
         super()._add(owner, ttl, rdtype, rdata)
@@ -290,43 +290,43 @@ def _read(text: str, tok: _Tokenizer, origin: bytes, present: Zone | None) -> Zo
     reader = _Reader(text, tok, origin)
     changes = reader.changes()
     try:
-        return build(origin, chain(_kept(reader, present), changes))
+        return build(origin, chain(_retained_records(reader, present), changes))
     except EditRefused as error:
         message = str(error)
-        if error.why in (Why.SOA_MISSING, Why.NS_MISSING):
+        if error.rule in (ZoneRule.SOA_MISSING, ZoneRule.NS_MISSING):
             name = text_of(origin)[:-1]
             message = (
                 f"{message}: create the zone first with smartgw zones create {name} --nameserver "
                 "NAME, then import the file again"
             )
-        raise MasterRefused(0, message, error.why) from error
+        raise MasterRefused(0, message, error.rule) from error
 
 
-def _kept(reader: Reader, present: Zone | None) -> Iterator[Change]:
+def _retained_records(reader: Reader, present: Zone | None) -> Iterator[Change]:
     """Yield the current SOA and name servers if the file does not contain them."""
     if present is None:
         return
-    said = {found.rdtype for found in reader.sets.get(present.origin, ())}
+    file_types = {found.rdtype for found in reader.sets.get(present.origin, ())}
     for rrset in present.apex.rrsets:
-        if rrset.rdtype in (SOA, NS) and rrset.rdtype not in said:
+        if rrset.rdtype in (SOA, NS) and rrset.rdtype not in file_types:
             yield Change(present.apex.owner, rrset.rdtype, rrset)
 
 
-def _is_there(zone: Zone, key: bytes) -> bool:
+def _name_exists(zone: Zone, key: bytes) -> bool:
     """Return whether a zone has a name, other than by a wildcard directly below its apex."""
     if not within(key, zone.origin):
         return True
-    place = zone.place(key)
-    return place.fit is not Fit.MISSING and place.key != ASTERISK + zone.origin
+    place = zone.match(key)
+    return place.fit is not MatchKind.MISSING and place.key != ASTERISK + zone.origin
 
 
-def _quote(text: bytes, what: str) -> str:
-    shown = text.decode(errors="replace").rstrip()
-    if len(shown) > _SHOWN:
-        shown = f"{shown[:_SHOWN]}..."
-    return f'text containing {what} must be quoted: write "{shown}"'
+def _quote(text: bytes, problem: str) -> str:
+    excerpt = text.decode(errors="replace").rstrip()
+    if len(excerpt) > _MAX_REPORTED_CHARS:
+        excerpt = f"{excerpt[:_MAX_REPORTED_CHARS]}..."
+    return f'text containing {problem} must be quoted: write "{excerpt}"'
 
 
-def _addresses(owner: bytes) -> str:
+def _address_hint(owner: bytes) -> str:
     name = text_of(owner)[:-1]
     return f"write A and AAAA records with the addresses that `dig {name} A {name} AAAA` shows"

@@ -15,11 +15,11 @@ import dns.tokenizer
 from smartgw_dns.zones.edits import Change
 from smartgw_dns.zones.zone import CNAME, DNAME, RRset, name_of, text_of, type_text, wire_of
 
-TEXTS: Final = frozenset((16, 56, 99, 258, 261, 262))  # TXT, NINFO, SPF, AVC, RESINFO, WALLET
-LONGEST: Final = 255
+TEXT_TYPES: Final = frozenset((16, 56, 99, 258, 261, 262))  # TXT, NINFO, SPF, AVC, RESINFO, WALLET
+MAX_STRING_BYTES: Final = 255
 _GENERIC: Final = r"\#"
 _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
-_MARKS: Final = re.compile('[";]')
+_SPECIAL_CHARS: Final = re.compile('[";]')
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +62,8 @@ def text_rdata(rdtype: int, found: Strings) -> dns.rdata.Rdata:
         bytes((len(piece),)) + piece for string in found.strings for piece in _pieces(string)
     )
     code = dns.rdatatype.RdataType.make(rdtype)
-    made = dns.rdata.from_wire(dns.rdataclass.IN, code, wire, 0, len(wire))
-    return made.replace(rdcomment=found.comment) if found.comment is not None else made
+    rdata = dns.rdata.from_wire(dns.rdataclass.IN, code, wire, 0, len(wire))
+    return rdata.replace(rdcomment=found.comment) if found.comment is not None else rdata
 
 
 def in_quotes(rdtype: int, text: str) -> str:
@@ -71,19 +71,19 @@ def in_quotes(rdtype: int, text: str) -> str:
 
     Text with `;` stays unchanged, because the rest could be a comment.
     """
-    if rdtype not in TEXTS or text.startswith(_GENERIC) or not text.strip():
+    if rdtype not in TEXT_TYPES or text.startswith(_GENERIC) or not text.strip():
         return text
-    if _MARKS.search(_ESCAPE.sub("", text)):
+    if _SPECIAL_CHARS.search(_ESCAPE.sub("", text)):
         return text
     return f'"{text}"'
 
 
 def _pieces(string: bytes) -> list[bytes]:
-    return [string[at : at + LONGEST] for at in range(0, len(string), LONGEST)] or [b""]
+    return [string[at : at + MAX_STRING_BYTES] for at in range(0, len(string), MAX_STRING_BYTES)] or [b""]
 
 
-LONGEST_TTL = (1 << 31) - 1  # RFC 2181 8
-LONGEST_RDATA = 65_535
+MAX_TTL = (1 << 31) - 1  # RFC 2181 8
+MAX_RDATA_BYTES = 65_535
 
 
 class RecordRefused(ValueError):
@@ -128,7 +128,7 @@ def read_name(text: object) -> bytes:
     try:
         name = dns.name.from_text(text, None)
     except dns.exception.DNSException as error:
-        raise RecordRefused("name", f"{text[:300]!r} is not a name: {_words(error)}") from error
+        raise RecordRefused("name", f"{text[:300]!r} is not a name: {_error_text(error)}") from error
     if not name.is_absolute():
         raise RecordRefused("name", f"{text[:300]!r} is not absolute; end it with a dot")
     return wire_of(name)
@@ -167,8 +167,8 @@ def read_question_type(text: str) -> int:
 def read_ttl(value: object) -> int:
     """Return a TTL. Raises RecordRefused."""
     # In Python, True is an integer, and the JSON number 1e400 is infinite.
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= LONGEST_TTL:
-        message = f"the TTL is not a whole number of seconds from 0 to {LONGEST_TTL} (RFC 2181 8)"
+    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= MAX_TTL:
+        message = f"the TTL is not a whole number of seconds from 0 to {MAX_TTL} (RFC 2181 8)"
         raise RecordRefused("ttl", message)
     return value
 
@@ -187,7 +187,7 @@ def read_rdata(rdtype: int, text: object) -> bytes:
         message = f"a name in {text[:300]!r} is not absolute; end it with a dot"
         raise RecordRefused("rdata", message) from error
     except (dns.exception.DNSException, ValueError) as error:
-        message = f"{text[:300]!r} is invalid {type_text(rdtype)} rdata: {_words(error)}"
+        message = f"{text[:300]!r} is invalid {type_text(rdtype)} rdata: {_error_text(error)}"
         raise RecordRefused("rdata", message) from error
     if rdata.rdcomment is not None:
         # Otherwise the rest of an unquoted SPF or DKIM record would be silently dropped.
@@ -202,7 +202,7 @@ def parse_rdata(
     rdtype: int, tok: dns.tokenizer.Tokenizer, origin: dns.name.Name | None
 ) -> dns.rdata.Rdata:
     """Parse rdata to the end of its line. Raises SyntaxError of dnspython or ValueError."""
-    found = strings(tok) if rdtype in TEXTS else None
+    found = strings(tok) if rdtype in TEXT_TYPES else None
     if found is not None:
         rdata = text_rdata(rdtype, found)
     else:
@@ -214,8 +214,8 @@ def parse_rdata(
             relativize=False,
             idna_codec=ASCII_NAMES,
         )
-    if len(rdata.to_wire(origin=dns.name.root) or b"") > LONGEST_RDATA:
-        raise ValueError(f"longer than {LONGEST_RDATA} octets")
+    if len(rdata.to_wire(origin=dns.name.root) or b"") > MAX_RDATA_BYTES:
+        raise ValueError(f"longer than {MAX_RDATA_BYTES} octets")
     return rdata
 
 
@@ -238,10 +238,10 @@ def distinct(rdtype: int, rdatas: Iterable[bytes]) -> tuple[bytes, ...]:
     found = tuple(rdatas)
     if len(found) < 2:
         return found
-    kept: dict[bytes, bytes] = {}
+    unique: dict[bytes, bytes] = {}
     for rdata in found:
-        kept.setdefault(canonical(rdtype, rdata), rdata)
-    return tuple(kept.values())
+        unique.setdefault(canonical(rdtype, rdata), rdata)
+    return tuple(unique.values())
 
 
 def canonical(rdtype: int, rdata: bytes) -> bytes:
@@ -259,5 +259,5 @@ def _refuse_self_loop(owner: bytes, rrset: RRset) -> None:
         raise RecordRefused("rdata", f"{text_of(owner)} would redirect to itself in a loop")
 
 
-def _words(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     return str(error) or type(error).__name__

@@ -28,7 +28,7 @@ import dns.rdatatype
 
 ROOT = b"\0"
 ASTERISK = b"\x01*"
-LONGEST = 255  # octets of a name, RFC 1035 2.3.4
+MAX_NAME_BYTES = 255  # octets of a name, RFC 1035 2.3.4
 
 
 def wire_of(name: dns.name.Name) -> bytes:
@@ -56,7 +56,7 @@ def parent(wire: bytes) -> bytes:
     return wire[wire[0] + 1 :]
 
 
-def starts(wire: bytes) -> list[int]:
+def label_offsets(wire: bytes) -> list[int]:
     """Return the offset of each label, without the root."""
     found, at = [], 0
     while length := wire[at]:
@@ -68,12 +68,12 @@ def starts(wire: bytes) -> list[int]:
 def within(key: bytes, top: bytes) -> bool:
     """Return whether a name is `top` or below it."""
     at = len(key) - len(top)
-    return at >= 0 and key.endswith(top) and (at == 0 or at in starts(key) or top == ROOT)
+    return at >= 0 and key.endswith(top) and (at == 0 or at in label_offsets(key) or top == ROOT)
 
 
 def order(key: bytes) -> tuple[bytes, ...]:
     """Return the sort key for the canonical order (RFC 4034 6.1)."""
-    return tuple(key[at + 1 : at + 1 + key[at]] for at in reversed(starts(key)))
+    return tuple(key[at + 1 : at + 1 + key[at]] for at in reversed(label_offsets(key)))
 
 
 def rank(key: bytes) -> bytes:
@@ -105,10 +105,10 @@ def key_of_rank(ranked: bytes) -> bytes:
 V = TypeVar("V")
 
 # When the average shard exceeds this many entries, the number of shards is quadrupled.
-_FULL = 64
+_MAX_SHARD_ENTRIES = 64
 _GROWTH = 4
 # Dicts index by the low bits of the hash, so shards are selected by the high bits.
-_HIGH = 32
+_SHARD_SHIFT = 32
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -125,7 +125,7 @@ class BytesMap(Generic[V]):
     def get(self, key: bytes) -> V | None:
         """Return the value of a key, or None."""
         parts = self._parts
-        return parts[(hash(key) >> _HIGH) & (len(parts) - 1)].get(key)
+        return parts[(hash(key) >> _SHARD_SHIFT) & (len(parts) - 1)].get(key)
 
     def items(self) -> Iterator[tuple[bytes, V]]:
         """Yield all entries in arbitrary order."""
@@ -134,26 +134,26 @@ class BytesMap(Generic[V]):
 
     def differing(self, other: "BytesMap[V]") -> Iterator[bytes]:
         """Yield the keys whose values are not identical in both maps, skipping shared shards."""
-        mine, theirs = self._parts, other._parts
-        if len(mine) == len(theirs):
-            unshared = [*compress(range(len(mine)), map(is_not, mine, theirs))]
-            mine, theirs = (tuple(parts[at] for at in unshared) for parts in (mine, theirs))
-        for part in mine:
+        own_parts, other_parts = self._parts, other._parts
+        if len(own_parts) == len(other_parts):
+            unshared = [*compress(range(len(own_parts)), map(is_not, own_parts, other_parts))]
+            own_parts, other_parts = (tuple(parts[at] for at in unshared) for parts in (own_parts, other_parts))
+        for part in own_parts:
             yield from (key for key, value in part.items() if other.get(key) is not value)
-        for part in theirs:
+        for part in other_parts:
             yield from (key for key in part if self.get(key) is None)
 
     def changed(self, changes: Mapping[bytes, V | None]) -> "BytesMap[V]":
         """Return the map with these values. None removes a key."""
         parts = list(self._parts)
-        if self.size + len(changes) > _FULL * len(parts):
-            parts = _spread(self.items(), self.size + len(changes))
+        if self.size + len(changes) > _MAX_SHARD_ENTRIES * len(parts):
+            parts = _reshard(self.items(), self.size + len(changes))
             fresh = set(range(len(parts)))
         else:
             fresh = set()
         size, mask = self.size, len(parts) - 1
         for key, value in changes.items():
-            at = (hash(key) >> _HIGH) & mask
+            at = (hash(key) >> _SHARD_SHIFT) & mask
             if at not in fresh:
                 parts[at] = parts[at].copy()
                 fresh.add(at)
@@ -166,17 +166,17 @@ class BytesMap(Generic[V]):
         return BytesMap(tuple(parts), size)
 
 
-def _spread(items: Iterator[tuple[bytes, V]], size: int) -> list[dict[bytes, V]]:
+def _reshard(items: Iterator[tuple[bytes, V]], size: int) -> list[dict[bytes, V]]:
     count = 1
-    while count * _FULL < size:
+    while count * _MAX_SHARD_ENTRIES < size:
         count *= _GROWTH
     parts: list[dict[bytes, V]] = [{} for _ in range(count)]
     for key, value in items:
-        parts[(hash(key) >> _HIGH) & (count - 1)][key] = value
+        parts[(hash(key) >> _SHARD_SHIFT) & (count - 1)][key] = value
     return parts
 
 
-_RUN = 4_096
+_RUN_LENGTH = 4_096
 # As plain integers, which compare faster than the members of an IntEnum.
 NS, SOA = int(dns.rdatatype.NS), int(dns.rdatatype.SOA)
 CNAME, DNAME = int(dns.rdatatype.CNAME), int(dns.rdatatype.DNAME)
@@ -205,7 +205,7 @@ class RRset:
     def records(self, owner: bytes) -> list[bytes]:
         """Return each record in wire format. `owner` is a name in wire format, or a pointer."""
         rdtype, ttl = self.rdtype, self.ttl
-        return [owner + RECORD_HEAD.pack(rdtype, _IN, ttl, len(one)) + one for one in self.rdatas]
+        return [owner + RECORD_HEAD.pack(rdtype, _IN, ttl, len(rdata)) + rdata for rdata in self.rdatas]
 
     def to_dnspython(self) -> list[dns.rdata.Rdata]:
         """Return the rdata as dnspython objects."""
@@ -238,7 +238,7 @@ class Entry:
         return None
 
 
-class Fit(Enum):
+class MatchKind(Enum):
     """How a name matches a zone."""
 
     EXACT = "exact"  # the entry is at the name
@@ -261,7 +261,7 @@ class Match:
         key: the key of that entry.
     """
 
-    fit: Fit
+    fit: MatchKind
     entry: Entry
     key: bytes
 
@@ -328,16 +328,16 @@ class Zone:
         """Seconds for which a secondary keeps serving the zone without reaching its primary."""
         return int.from_bytes(self.soa.rdatas[0][-8:-4], "big")
 
-    def rrset(self, place: Match, rdtype: int) -> RRset | None:
+    def rrset(self, match: Match, rdtype: int) -> RRset | None:
         """Return the rrset that answers for a type at a matching entry, or None."""
-        return place.entry.get(rdtype)
+        return match.entry.get(rdtype)
 
     def published(self, key: bytes) -> Iterator[RRset]:
         """Yield the rrsets of a name for a transfer or a file."""
         entry = self.entries.get(key)
         yield from entry.rrsets if entry else ()
 
-    def place(self, key: bytes) -> Match:
+    def match(self, key: bytes) -> Match:
         """Return the entry that matches a name's key. The name must be inside the zone."""
         starts, at, end = [], 0, len(key) - len(self.origin)
         while at < end:
@@ -347,24 +347,24 @@ class Zone:
         entry, encloser = self.apex, self.origin
         for start in reversed(starts):
             if entry.get(DNAME):
-                return Match(Fit.DNAME, entry, encloser)
+                return Match(MatchKind.DNAME, entry, encloser)
             below = key[start:]
             found = get(below)
             if found is None:
                 wildcard = get(ASTERISK + encloser)
                 if wildcard is None:
-                    return Match(Fit.MISSING, entry, encloser)
-                return Match(Fit.WILDCARD, wildcard, ASTERISK + encloser)
+                    return Match(MatchKind.MISSING, entry, encloser)
+                return Match(MatchKind.WILDCARD, wildcard, ASTERISK + encloser)
             if found.get(NS):
-                return Match(Fit.CUT, found, below)
+                return Match(MatchKind.CUT, found, below)
             entry, encloser = found, below
-        return Match(Fit.EXACT, entry, key)
+        return Match(MatchKind.EXACT, entry, key)
 
     def sorted(self) -> Iterator[tuple[bytes, Entry]]:
         """Yield all entries in canonical order of names (RFC 4034 6.1)."""
         items = [(order(key), key, entry) for key, entry in self.entries.items()]
         # Sort in chunks, because sorting 100,000 names at once blocks other threads for 100 ms.
-        runs = (sorted(items[at : at + _RUN]) for at in range(0, len(items), _RUN))
+        runs = (sorted(items[at : at + _RUN_LENGTH]) for at in range(0, len(items), _RUN_LENGTH))
         return ((key, entry) for _, key, entry in heapq.merge(*runs))
 
 

@@ -12,13 +12,13 @@ import dns.rdatatype
 
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.edits import Change
-from smartgw_dns.zones.zone import LONGEST, SOA, RRset, Zone
+from smartgw_dns.zones.zone import MAX_NAME_BYTES, SOA, RRset, Zone
 
-MOST_LEAD = 40_000
+MAX_UNSHARDED_BYTES = 40_000
 """Maximum size in bytes of a zone that is stored without shards."""
-_FULL, _USUAL, _EMPTY = 36_000, 18_000, 6_000
+_MAX_SHARD_BYTES, _TARGET_SHARD_BYTES, _MIN_SHARD_BYTES = 36_000, 18_000, 6_000
 """Maximum, target and minimum average shard size. Outside this range the zone is resharded."""
-MOST_PLACES = 2_048
+MAX_SHARDS = 2_048
 _HEAD = struct.Struct("!HIH")
 _SIZES = {A: 4, AAAA: 16}
 
@@ -38,7 +38,7 @@ class Packed:
     """
 
     lead: bytes
-    places: Mapping[int, bytes] = field(default_factory=dict)
+    shards: Mapping[int, bytes] = field(default_factory=dict)
     count: int = 0
     size: int = 0
 
@@ -54,20 +54,20 @@ def pack(zone: Zone) -> Packed:
                 lead = packed
             else:
                 rest.append((key, packed))
-    if size <= MOST_LEAD:
+    if size <= MAX_UNSHARDED_BYTES:
         return Packed(lead + b"".join(packed for _, packed in rest), size=size)
     count = 1
-    while count * _USUAL < size and count < MOST_PLACES:
+    while count * _TARGET_SHARD_BYTES < size and count < MAX_SHARDS:
         count *= 2
-    places: list[list[bytes]] = [[] for _ in range(count)]
+    shards: list[list[bytes]] = [[] for _ in range(count)]
     for key, packed in rest:
-        places[place_of(key, count)].append(packed)
-    contents = {number: b"".join(place) for number, place in enumerate(places)}
+        shards[shard_of(key, count)].append(packed)
+    contents = {number: b"".join(shard) for number, shard in enumerate(shards)}
     return Packed(lead, contents, count, size)
 
 
 def repack(
-    before: Packed, place: Callable[[int], bytes], zone: Zone, touched: Iterable[bytes]
+    before: Packed, shard: Callable[[int], bytes], zone: Zone, touched: Iterable[bytes]
 ) -> Packed:
     """Return the changed part of a packed zone, or the entire zone if `count` changes.
 
@@ -82,24 +82,24 @@ def repack(
     items: dict[int, dict[Item, bytes]] = {}
     for key in touched:
         entry = zone.entries.get(key)
-        number = place_of(key, before.count)
+        number = shard_of(key, before.count)
         if number not in items:
-            items[number] = parts(place(number))
+            items[number] = parts(shard(number))
             size -= sum(map(len, items[number].values()))
-        here = items[number]
-        for item in [item for item in here if item[0] == key]:
-            del here[item]
+        shard_items = items[number]
+        for item in [item for item in shard_items if item[0] == key]:
+            del shard_items[item]
         for rrset in entry.rrsets if entry else ():
             packed = _pack(entry.owner if entry else b"", rrset)
             if rrset.rdtype == SOA:
                 size += len(packed) - len(lead)
                 lead = packed
             else:
-                here[key, rrset.rdtype] = packed
-    contents = {number: b"".join(here.values()) for number, here in items.items()}
+                shard_items[key, rrset.rdtype] = packed
+    contents = {number: b"".join(shard_items.values()) for number, shard_items in items.items()}
     size += sum(map(len, contents.values()))
     average = size / before.count
-    if average < _EMPTY or (average > _FULL and before.count < MOST_PLACES):
+    if average < _MIN_SHARD_BYTES or (average > _MAX_SHARD_BYTES and before.count < MAX_SHARDS):
         return pack(zone)
     return Packed(lead, contents, before.count, size)
 
@@ -112,7 +112,7 @@ def with_serial(lead: bytes, serial: int) -> bytes:
     )
 
 
-def place_of(key: bytes, count: int) -> int:
+def shard_of(key: bytes, count: int) -> int:
     """Return the number of the shard that holds a name's RRsets."""
     return int.from_bytes(blake2b(key, digest_size=4).digest(), "big") % count
 
@@ -154,7 +154,7 @@ def unpack(packed: bytes) -> Change:
         _check(rdtype, rdata)
         rdatas.append(rdata)
         at = end
-    return Change(owner, rdtype, RRset(rdtype, _same(ttl), tuple(rdatas)))
+    return Change(owner, rdtype, RRset(rdtype, _intern_ttl(ttl), tuple(rdatas)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +168,7 @@ class StoredDifference:
         packed: RRsets that are new or changed.
     """
 
-    gone: tuple[Item, ...]
+    removed: tuple[Item, ...]
     packed: tuple[bytes, ...]
 
     @property
@@ -178,7 +178,7 @@ class StoredDifference:
 
     def __iter__(self) -> Iterator[Change]:
         # Apply deletions first, so that a name rewritten in another case keeps no old data.
-        for key, rdtype in self.gone:
+        for key, rdtype in self.removed:
             yield Change(key, rdtype, rrset=None)
         yield from map(unpack, self.packed)
 
@@ -206,7 +206,7 @@ def _check_name(wire: bytes) -> None:
         if wire[at] > 63:
             raise ValueError("a label of more than 63 octets")
         at += wire[at] + 1
-    if at != len(wire) - 1 or len(wire) > LONGEST:
+    if at != len(wire) - 1 or len(wire) > MAX_NAME_BYTES:
         raise ValueError("malformed name")
 
 
@@ -221,17 +221,17 @@ def _check(rdtype: int, rdata: bytes) -> None:
     try:
         code = dns.rdatatype.RdataType.make(rdtype)
         read = dns.rdata.from_wire(dns.rdataclass.IN, code, rdata, 0, len(rdata))
-        same = read.to_wire() == rdata
+        round_trips = read.to_wire() == rdata
     except (dns.exception.DNSException, ValueError) as error:
         raise ValueError(f"invalid rdata of type {rdtype}") from error
-    if not same:
+    if not round_trips:
         raise ValueError(f"non-canonical rdata of type {rdtype}")
 
 
 _TTLS: dict[int, int] = {}
 
 
-def _same(ttl: int) -> int:
+def _intern_ttl(ttl: int) -> int:
     """Return the same object for equal TTLs, to save memory."""
     if len(_TTLS) > 1_000:
         _TTLS.clear()

@@ -15,16 +15,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import nkeys
 from nats.protocol.command import hpub_cmd, pub_cmd
 
-from smartgw_hosts.bus.connection import BusAddress, BusConnection
-from smartgw_hosts.bus.queue import BusQueue, Delivery, Feed, Handler
+from smartgw_hosts.bus.connection import NatsAddress, NatsConnection
+from smartgw_hosts.bus.queue import NatsQueue, Delivery, QueuedSubscription, Handler
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
 
 _log = logging.getLogger(__name__)
 
-LIMIT = 20_000
+MAX_QUEUED_MESSAGES = 20_000
 """Default maximum number of queued messages per subscription."""
-DISCOVERED = 16
+MAX_DISCOVERED_SERVERS = 16
 """Maximum number of discovered servers to remember."""
 PING_INTERVAL = 2.0
 """A server is dropped after three intervals without a response, well within the 15 s host lease."""
@@ -32,28 +32,28 @@ AVOID_SECONDS = 60.0
 """How long a failed server stays at the end of the dial order."""
 
 
-class BusAway(ConnectionError):
+class NatsUnavailable(ConnectionError):
     """There is no NATS connection, or the server did not respond in time."""
 
 
 def dial_order(
-    servers: Iterable[BusAddress], failed_at: Mapping[str, float], now: float
-) -> list[BusAddress]:
+    servers: Iterable[NatsAddress], failed_at: Mapping[str, float], now: float
+) -> list[NatsAddress]:
     """Deduplicate the servers, preserving order but moving recently failed servers to the end."""
-    unique: dict[str, BusAddress] = {}
+    unique: dict[str, NatsAddress] = {}
     for server in servers:
         unique.setdefault(str(server), server)
     cutoff = now - AVOID_SECONDS
-    return sorted(unique.values(), key=lambda one: max(cutoff, failed_at.get(str(one), cutoff)))
+    return sorted(unique.values(), key=lambda candidate: max(cutoff, failed_at.get(str(candidate), cutoff)))
 
 
-def _discard_result(task: asyncio.Task[BusConnection | None]) -> None:
+def _discard_result(task: asyncio.Task[NatsConnection | None]) -> None:
     """Close the connection from a dial that succeeded after another dial had already won."""
     if not task.cancelled() and task.exception() is None and (connection := task.result()):
         connection.discard()
 
 
-class Bus:
+class NatsClient:
     """A supervised NATS connection.
 
     Args:
@@ -73,7 +73,7 @@ class Bus:
         nkey_seed: str | None = None,
         tls: ssl.SSLContext | None = None,
         on_state: Callable[[bool], None] | None = None,
-        before: Callable[[], None] | None = None,
+        before_batch: Callable[[], None] | None = None,
         ping_interval: float = PING_INTERVAL,
         timeout: float = 2.0,
         backoff: tuple[float, float] = (0.2, 5.0),
@@ -81,12 +81,12 @@ class Bus:
         if not servers:
             raise ValueError("nats: no server configured; expected at least one nats://host:port")
         self._configured = tuple(
-            BusAddress.parse(text, f"NATS server {number}")
+            NatsAddress.parse(text, f"NATS server {number}")
             for number, text in enumerate(servers, 1)
         )
-        self._discovered: tuple[BusAddress, ...] = ()
+        self._discovered: tuple[NatsAddress, ...] = ()
         self._failed_at: dict[str, float] = {}
-        self._address: BusAddress | None = None
+        self._address: NatsAddress | None = None
         self._pinned = False
         self._nkey_seed = nkey_seed.strip() if nkey_seed is not None else None
         if self._nkey_seed is not None:
@@ -97,26 +97,26 @@ class Bus:
         self._name = name
         self._tls = tls
         self._on_state = on_state
-        self._before = before
+        self._before_batch = before_batch
         self._ping_interval = ping_interval
         self._timeout = timeout
         self._dial_timeout = timeout
         self._backoff = backoff
         self._resolver = CachingResolver()
         self._log = RateLimitedLogger(30.0, _log)
-        self._told: dict[str, str] = {}
-        self.fault = ""
+        self._dial_errors: dict[str, str] = {}
+        self.last_error = ""
         """The last connection or permission error, with secrets redacted."""
-        self.back_at: float | None = None
+        self.reconnected_at: float | None = None
         """Monotonic time of the last reconnection after an outage."""
-        self._connection: BusConnection | None = None
+        self._connection: NatsConnection | None = None
         self._lost_at: float | None = None  # monotonic; None before the first connection
         self._task: asyncio.Task[None] | None = None
         self._up = asyncio.Event()
         self.counters: dict[str, int] = dict.fromkeys(
             ("messages", "drops", "handler_errors", "errors", "dial_failures", "generations"), 0
         )
-        self.queue = BusQueue(self.counters, self._log, before)
+        self.queue = NatsQueue(self.counters, self._log, before_batch)
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -124,28 +124,28 @@ class Bus:
         return tuple(map(str, self._configured))
 
     @property
-    def configured(self) -> tuple[BusAddress, ...]:
+    def configured(self) -> tuple[NatsAddress, ...]:
         """The configured servers, with their credentials."""
         return self._configured
 
     @property
-    def advertised(self) -> tuple[BusAddress, ...]:
+    def advertised(self) -> tuple[NatsAddress, ...]:
         """The other servers of the NATS cluster, as the connected server reports them."""
         if self._connection is None or self._address is None:
             return ()
-        return self._connection.others(self._address)[:DISCOVERED]
+        return self._connection.other_servers(self._address)[:MAX_DISCOVERED_SERVERS]
 
     @property
     def server_name(self) -> str:
         """The name of the connected server, or "" without a connection."""
         return "" if self._connection is None else self._connection.server_name
 
-    def pinned_to(self, address: BusAddress) -> "Bus":
+    def pinned_to(self, address: NatsAddress) -> "NatsClient":
         """Return a new client with the same credentials that connects only to `address`.
 
         The client is not started, and it leaves logging of connects and disconnects to its owner.
         """
-        bus = Bus(
+        client = NatsClient(
             [address.url],
             name=f"{self._name} monitor",
             nkey_seed=self._nkey_seed,
@@ -154,9 +154,9 @@ class Bus:
             timeout=self._timeout,
             backoff=(0.2, 1.0),  # a recovered server should not be reported as down for long
         )
-        bus._configured = (address,)
-        bus._pinned = True
-        return bus
+        client._configured = (address,)
+        client._pinned = True
+        return client
 
     def reconnect(self) -> None:
         """Drop the connection, and prefer another server for the next one."""
@@ -164,9 +164,9 @@ class Bus:
             self._connection.discard()
 
     @property
-    def failing(self) -> Mapping[str, str]:
+    def dial_errors(self) -> Mapping[str, str]:
         """The last error of each server that is currently unreachable."""
-        return self._told
+        return self._dial_errors
 
     @property
     def connected(self) -> bool:
@@ -174,18 +174,18 @@ class Bus:
         return self._connection is not None and self._connection.alive
 
     def subscribe(
-        self, subject: str, handler: Callable[[str, bytes], None], *, limit: int = LIMIT
+        self, subject: str, handler: Callable[[str, bytes], None], *, limit: int = MAX_QUEUED_MESSAGES
     ) -> None:
         """Call `handler(subject, payload)` for each message. Call this before `start`.
 
         At most `limit` messages are queued. Further ones are dropped and counted.
         """
-        self.follow(subject, lambda delivery: handler(delivery.subject, delivery.payload), limit)
+        self.subscribe_raw(subject, lambda delivery: handler(delivery.subject, delivery.payload), limit)
 
-    def follow(self, subject: str, handler: Handler, limit: int = LIMIT) -> None:
+    def subscribe_raw(self, subject: str, handler: Handler, limit: int = MAX_QUEUED_MESSAGES) -> None:
         """Like `subscribe`, but the handler receives a `Delivery` and may return a `Job`."""
         assert self._task is None, "subscribe before start()"
-        self.queue.feeds[subject] = Feed(handler, limit)
+        self.queue.subscriptions[subject] = QueuedSubscription(handler, limit)
 
     def publish(
         self, subject: str, payload: bytes, *, reply: str = "", headers: bytes = b""
@@ -211,12 +211,12 @@ class Bus:
         """
         connection = self._connection
         if connection is None or not connection.alive:
-            raise BusAway("not connected to NATS")
+            raise NatsUnavailable("not connected to NATS")
         try:
-            seconds = await connection.exchange(self._timeout)
+            seconds = await connection.round_trip(self._timeout)
         except TimeoutError:
-            raise BusAway(f"no response from NATS within {self._timeout:g} s") from None
-        await self.queue.handled()
+            raise NatsUnavailable(f"no response from NATS within {self._timeout:g} s") from None
+        await self.queue.wait_handled()
         return seconds
 
     async def wait_connected(self) -> None:
@@ -235,7 +235,7 @@ class Bus:
         connection, task = self._connection, self._task
         if connection is not None and connection.alive:
             with contextlib.suppress(Exception):
-                await connection.exchange(min(1.0, self._timeout))
+                await connection.round_trip(min(1.0, self._timeout))
         while task is not None and not task.done():
             # Cancel repeatedly: before Python 3.12, wait_for() loses a cancellation that arrives
             # just as the dial fails.
@@ -248,17 +248,17 @@ class Bus:
     async def _supervise(self) -> None:
         attempt = 0
         while True:
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
                 if (dialed := await self._dial_any()) is not None:
                     await self._serve(*dialed)
             except Exception as error:  # a bug must not leave the gateway permanently disconnected
                 self._log(logging.ERROR, "supervisor", "nats: unexpected error", error=error)
-            first, longest = self._backoff
-            attempt = 0 if time.monotonic() - began > 2 * longest else attempt + 1
-            await asyncio.sleep(min(longest, first * 2 ** min(attempt, 16)) * random.random())
+            min_delay, max_delay = self._backoff
+            attempt = 0 if time.monotonic() - started_at > 2 * max_delay else attempt + 1
+            await asyncio.sleep(min(max_delay, min_delay * 2 ** min(attempt, 16)) * random.random())
 
-    async def _dial_any(self) -> tuple[BusConnection, BusAddress] | None:
+    async def _dial_any(self) -> tuple[NatsConnection, NatsAddress] | None:
         """Return the first connection that succeeds, or None if every server fails.
 
         As in RFC 8305, the next server is dialed when the previous one fails or is slow, so that
@@ -266,12 +266,12 @@ class Bus:
         """
         servers = (*self._configured, *self._discovered)
         waiting = dial_order(servers, self._failed_at, time.monotonic())
-        dials: dict[asyncio.Task[BusConnection | None], BusAddress] = {}
+        dials: dict[asyncio.Task[NatsConnection | None], NatsAddress] = {}
         try:
             while waiting or dials:
                 if waiting:
                     address = waiting.pop(0)
-                    dials[asyncio.create_task(self._dial_name(address))] = address
+                    dials[asyncio.create_task(self._dial_hostname(address))] = address
                 done, _ = await asyncio.wait(
                     dials,
                     timeout=self._dial_timeout / 2 if waiting else None,
@@ -287,28 +287,28 @@ class Bus:
                 task.add_done_callback(_discard_result)
                 task.cancel()
 
-    async def _dial_name(self, address: BusAddress) -> BusConnection | None:
+    async def _dial_hostname(self, address: NatsAddress) -> NatsConnection | None:
         """Resolve the server's hostname and dial each IP address until one succeeds."""
         try:
             async with asyncio.timeout(self._timeout):
-                found = await self._resolver.resolve(address.host)
+                ips = await self._resolver.resolve(address.host)
         except OSError as error:  # includes TimeoutError
             self._dial_failed(address, error)
             return None
-        for ip in found:
+        for ip in ips:
             if (connection := await self._dial(address, ip)) is not None:
                 self._resolver.accept(address.host, ip)
                 return connection
             self._resolver.reject(address.host, ip)
         return None
 
-    async def _dial(self, address: BusAddress, ip: str) -> BusConnection | None:
-        connection = BusConnection(self._deliver, self._refused, self._before)
+    async def _dial(self, address: NatsAddress, ip: str) -> NatsConnection | None:
+        connection = NatsConnection(self._deliver, self._on_refused, self._before_batch)
         try:
             async with asyncio.timeout(3 * self._dial_timeout):
                 await connection.dial(
-                    address.at(ip),
-                    self.queue.feeds,
+                    address.with_ip(ip),
+                    self.queue.subscriptions,
                     name=self._name,
                     nkey_seed=self._nkey_seed,
                     tls=self._tls,
@@ -319,7 +319,7 @@ class Bus:
             connection.discard()
             raise
         except Exception as error:
-            cause = connection.first_fault or connection.last_error or error
+            cause = connection.first_error or connection.last_error or error
             connection.discard()
             self._dial_failed(address, cause)
             self._dial_timeout = self._timeout_after(cause)
@@ -327,38 +327,38 @@ class Bus:
         self._dial_timeout = self._timeout
         return connection
 
-    async def _serve(self, connection: BusConnection, address: BusAddress) -> None:
+    async def _serve(self, connection: NatsConnection, address: NatsAddress) -> None:
         """Run a connection until it closes."""
         try:
-            self._connected(connection, address)
+            self._on_connected(connection, address)
             while connection.alive:
-                await asyncio.wait({connection.reading}, timeout=0.25)
-            self._lost(connection, address)
+                await asyncio.wait({connection.read_task}, timeout=0.25)
+            self._on_lost(connection, address)
             # A hostname may resolve to several servers.
             self._resolver.reject(address.host, connection.peer_ip)
         finally:
             connection.discard()
             if self._connection is connection:
                 self._connection = None
-                self._tell_state(connected=False)
+                self._notify_state(connected=False)
 
-    def _timeout_after(self, fault: BaseException) -> float:
+    def _timeout_after(self, error: BaseException) -> float:
         """Return the timeout for the next dial, backing off after a timeout.
 
         A server is slow when a thousand clients connect at once, and short timeouts would add to
         its load.
         """
-        if isinstance(fault, TimeoutError):
+        if isinstance(error, TimeoutError):
             return min(2 * self._dial_timeout, 4 * self._timeout)
         return self._timeout
 
-    def _connected(self, connection: BusConnection, address: BusAddress) -> None:
+    def _on_connected(self, connection: NatsConnection, address: NatsAddress) -> None:
         self._connection = connection
         self._address = address
         self._failed_at.pop(str(address), None)
         self.counters["generations"] += 1
-        self.fault = ""
-        self._told.pop(str(address), None)
+        self.last_error = ""
+        self._dial_errors.pop(str(address), None)
         if self._pinned:
             _log.debug("nats: monitoring %s", address)
         elif self._lost_at is None:
@@ -366,44 +366,44 @@ class Bus:
         else:
             # Never rate-limited, because an operator who saw the disconnect will search for this
             # line.
-            self.back_at = time.monotonic()
-            away, self._lost_at = self.back_at - self._lost_at, None
-            _log.info("nats: reconnected after %.0f s to %s", away, address)
+            self.reconnected_at = time.monotonic()
+            downtime, self._lost_at = self.reconnected_at - self._lost_at, None
+            _log.info("nats: reconnected after %.0f s to %s", downtime, address)
         self._up.set()
-        self._tell_state(connected=True)
+        self._notify_state(connected=True)
 
-    def _lost(self, connection: BusConnection, address: BusAddress) -> None:
+    def _on_lost(self, connection: NatsConnection, address: NatsAddress) -> None:
         self._lost_at = time.monotonic()
         self.counters["errors"] += 1
-        fault = self._describe(connection.last_error)
-        self._note_failure(address)
+        reason = self._describe(connection.last_error)
+        self._record_failure(address)
         if not self._pinned:
             self._log(
-                logging.WARNING, f"lost {address}", f"nats: lost connection to {address}: {fault}"
+                logging.WARNING, f"lost {address}", f"nats: lost connection to {address}: {reason}"
             )
-            self._discovered = connection.others(address)[:DISCOVERED]
+            self._discovered = connection.other_servers(address)[:MAX_DISCOVERED_SERVERS]
 
-    def _note_failure(self, address: BusAddress) -> None:
+    def _record_failure(self, address: NatsAddress) -> None:
         now = time.monotonic()
         recent = {name: at for name, at in self._failed_at.items() if now < at + AVOID_SECONDS}
         self._failed_at = recent | {str(address): now}
 
-    def _dial_failed(self, address: BusAddress, error: Exception) -> None:
+    def _dial_failed(self, address: NatsAddress, error: Exception) -> None:
         self.counters["dial_failures"] += 1
-        fault = self._describe(error)
-        self.fault = f"{address}: {fault}"
-        self._note_failure(address)
-        if self._told.get(str(address)) != fault:  # log when the error changes, not on every retry
-            self._told[str(address)] = fault
-            text = f"nats: cannot connect to {address}: {fault}; retrying"
+        reason = self._describe(error)
+        self.last_error = f"{address}: {reason}"
+        self._record_failure(address)
+        if self._dial_errors.get(str(address)) != reason:  # log when the error changes, not on every retry
+            self._dial_errors[str(address)] = reason
+            text = f"nats: cannot connect to {address}: {reason}; retrying"
             if not self._pinned:
-                self._log(logging.WARNING, f"dial {address} {fault}", text)
+                self._log(logging.WARNING, f"dial {address} {reason}", text)
 
-    def _refused(self, error: Exception) -> None:
+    def _on_refused(self, error: Exception) -> None:
         if self._connection is not None:  # errors during a dial are logged by `_dial_failed`
             self.counters["errors"] += 1
-            self.fault = self._describe(error)
-            self._log(logging.WARNING, "refused", f"nats: {self.fault}")
+            self.last_error = self._describe(error)
+            self._log(logging.WARNING, "refused", f"nats: {self.last_error}")
 
     def _describe(self, error: BaseException | None) -> str:
         text = " ".join(str(error).split()) if error is not None else "the connection ended"
@@ -416,7 +416,7 @@ class Bus:
                 text = text.replace(secret, "***")
         return text[:200]
 
-    def _tell_state(self, connected: bool) -> None:
+    def _notify_state(self, connected: bool) -> None:
         if self._on_state is not None:
             try:
                 self._on_state(connected)
@@ -430,5 +430,5 @@ class Bus:
     ) -> None:
         self.counters["messages"] += 1
         # Invalid UTF-8 becomes U+FFFD, which no valid id contains.
-        said = subject.decode(errors="replace"), reply.decode(errors="replace")
-        self.queue.add(pattern, Delivery(said[0], payload, said[1], headers or b""))
+        decoded = subject.decode(errors="replace"), reply.decode(errors="replace")
+        self.queue.add(pattern, Delivery(decoded[0], payload, decoded[1], headers or b""))

@@ -16,16 +16,16 @@ from nats import errors
 from nats.aio.client import Client
 from nats.protocol.parser import Parser
 
-from smartgw_hosts.protocol.addresses import authority_of
+from smartgw_hosts.protocol.addresses import format_authority
 
-UNSENT_BYTES = 1 << 20
+MAX_UNSENT_BYTES = 1 << 20
 """Maximum size of the write buffer. Only a peer that has stopped reading exceeds it."""
-PARSED_AT_ONCE = 2_048
+PARSE_BATCH_BYTES = 2_048
 """Bytes parsed before yielding, because a full read could block the event loop for milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
-class BusAddress:
+class NatsAddress:
     """The address and the credentials of a NATS server. `str()` and `repr()` show no secrets."""
 
     scheme: str
@@ -36,14 +36,14 @@ class BusAddress:
     tls_name: str | None = None
 
     def __str__(self) -> str:
-        return authority_of(self.host, self.port)
+        return format_authority(self.host, self.port)
 
     @property
     def url(self) -> str:
         return f"{self.scheme}://{self}"
 
     @classmethod
-    def parse(cls, text: str, what: str = "NATS server") -> Self:
+    def parse(cls, text: str, label: str = "NATS server") -> Self:
         """Parse `nats://[user:password@|token@]host[:port]` or `tls://...`, with percent-encoding.
 
         Raises ValueError with a message that never includes `text`.
@@ -54,12 +54,12 @@ class BusAddress:
         except ValueError:
             parts, port = SplitResult("", "", "", "", ""), 0
         if parts.scheme not in ("nats", "tls") or not parts.hostname or parts.path.strip("/"):
-            raise ValueError(f"{what}: expected nats://host:port or tls://host:port")
+            raise ValueError(f"{label}: expected nats://host:port or tls://host:port")
         user = unquote(parts.username) if parts.username is not None else None
         password = unquote(parts.password) if parts.password is not None else None
         return cls(parts.scheme, parts.hostname, port, user, password)
 
-    def at(self, ip: str) -> Self:
+    def with_ip(self, ip: str) -> Self:
         """Return a copy of this address with the hostname replaced by one of its IP addresses."""
         if ip == self.host:
             return self
@@ -77,23 +77,23 @@ class BusAddress:
         return {"user": self.user, "password": self.password}
 
 
-class _PatientParser(Parser):
+class _YieldingParser(Parser):
     """A parser that yields to the event loop when many messages arrive at once."""
 
-    def __init__(self, client: Client, before: Callable[[], None] | None) -> None:
+    def __init__(self, client: Client, before_batch: Callable[[], None] | None) -> None:
         super().__init__(client)
-        self._before = before
+        self._before_batch = before_batch
 
     async def parse(self, data: bytes = b"") -> None:
-        for start in range(0, len(data), PARSED_AT_ONCE):
+        for start in range(0, len(data), PARSE_BATCH_BYTES):
             if start:
                 await asyncio.sleep(0)
-            if self._before is not None:
-                self._before()
-            await super().parse(data[start : start + PARSED_AT_ONCE])
+            if self._before_batch is not None:
+                self._before_batch()
+            await super().parse(data[start : start + PARSE_BATCH_BYTES])
 
 
-class BusConnection(Client):
+class NatsConnection(Client):
     """A connection to one NATS server. It is never reused after a failure.
 
     This class overrides three steps of the library's read loop, which would otherwise exit silently
@@ -104,20 +104,20 @@ class BusConnection(Client):
         self,
         deliver: Callable[[str, bytes, bytes, bytes, bytes], None],
         on_refused: Callable[[Exception], None],
-        before: Callable[[], None] | None,
+        before_batch: Callable[[], None] | None,
     ) -> None:
         super().__init__()
-        self._ps = _PatientParser(self, before)
+        self._ps = _YieldingParser(self, before_batch)
         self._deliver = deliver
         self._on_refused = on_refused
         self._wants_tls = True
-        self.first_fault: Exception | None = None
+        self.first_error: Exception | None = None
         self.subscription_refused = False
         self.peer_ip = ""
 
     async def dial(
         self,
-        address: BusAddress,
+        address: NatsAddress,
         subjects: Iterable[str],
         *,
         name: str,
@@ -155,7 +155,7 @@ class BusConnection(Client):
         for subject in subjects:
             await self.subscribe(subject)
         # The PONG arrives after any errors about the subscriptions.
-        await self.exchange(timeout)
+        await self.round_trip(timeout)
         if not self.alive:
             raise errors.Error("nats: the server closed the connection immediately")
 
@@ -164,22 +164,22 @@ class BusConnection(Client):
         """The server's `server_name`, which is a random id unless it is configured."""
         return str(self._server_info.get("server_name", ""))[:100]
 
-    def others(self, address: BusAddress) -> tuple[BusAddress, ...]:
+    def other_servers(self, address: NatsAddress) -> tuple[NatsAddress, ...]:
         """Return the other servers in the NATS cluster, as advertised by this server."""
         return tuple(
             replace(
                 address,
-                host=found.hostname,
-                port=found.port or 4222,
+                host=server.hostname,
+                port=server.port or 4222,
                 tls_name=address.tls_name or address.host,
             )
-            for found in self.discovered_servers
-            if found.hostname and (found.hostname, found.port) != (address.host, address.port)
+            for server in self.discovered_servers
+            if server.hostname and (server.hostname, server.port) != (address.host, address.port)
         )
 
     async def _on_error(self, error: Exception) -> None:
-        if self.first_fault is None:
-            self.first_fault = error
+        if self.first_error is None:
+            self.first_error = error
         text = str(error)
         # Otherwise the connection would appear healthy but never deliver a heartbeat.
         if "permissions violation for subscription" in text:
@@ -188,14 +188,14 @@ class BusConnection(Client):
             self._on_refused(error)
 
     @property
-    def reading(self) -> asyncio.Task[None]:
+    def read_task(self) -> asyncio.Task[None]:
         task = self._reading_task
         assert task is not None, "not connected yet"
         return task
 
     @property
     def alive(self) -> bool:
-        if not self.is_connected or self.reading.done() or self.subscription_refused:
+        if not self.is_connected or self.read_task.done() or self.subscription_refused:
             return False
         # The socket closes before the read loop exits, and uvloop raises on a write in between.
         return not self._writer().is_closing()
@@ -203,9 +203,9 @@ class BusConnection(Client):
     async def _process_pong(self) -> None:
         # A PONG may arrive after its waiter has timed out.
         if self._pongs:
-            waiting = self._pongs.pop(0)
-            if not waiting.done():
-                waiting.set_result(True)
+            waiter = self._pongs.pop(0)
+            if not waiter.done():
+                waiter.set_result(True)
             self._pongs_received += 1
             self._pings_outstanding = 0
 
@@ -229,24 +229,24 @@ class BusConnection(Client):
     def send(self, command: bytes) -> bool:
         """Write a command to the socket. Return False if the write buffer is full."""
         writer = self._writer()
-        if writer.transport.get_write_buffer_size() + len(command) > UNSENT_BYTES:
+        if writer.transport.get_write_buffer_size() + len(command) > MAX_UNSENT_BYTES:
             return False
         writer.write(command)
         return True
 
-    async def exchange(self, timeout: float) -> float:
+    async def round_trip(self, timeout: float) -> float:
         """Send a PING and return the round-trip time in seconds. Raises TimeoutError."""
         if self._pending:
             self._writer().writelines(self._pending)
             self._pending = []
             self._pending_data_size = 0
-        answered = asyncio.get_running_loop().create_future()
-        self._pongs.append(answered)
-        began = time.monotonic()
+        pong = asyncio.get_running_loop().create_future()
+        self._pongs.append(pong)
+        started_at = time.monotonic()
         self._writer().write(b"PING\r\n")
         async with asyncio.timeout(timeout):
-            await answered
-        return time.monotonic() - began
+            await pong
+        return time.monotonic() - started_at
 
     def discard(self) -> None:
         """Abort the connection immediately.

@@ -19,27 +19,27 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 P = ParamSpec("P")
 T = TypeVar("T")
 
-QUEUED_BYTES = 32 << 20
+MAX_QUEUED_BYTES = 32 << 20
 """Maximum size of unhandled messages across all subscriptions."""
-TURN_SECONDS, BATCH_SECONDS = 0.000_04, 0.000_1
+ITERATION_SECONDS, BATCH_SECONDS = 0.000_04, 0.000_1
 """Time budgets for handlers: per event loop iteration, and across consecutive iterations before a
 pause.
 """
-PRESSING_TURN_SECONDS, PRESSING_BATCH_SECONDS = 0.000_1, 0.001
+BACKLOG_ITERATION_SECONDS, BACKLOG_BATCH_SECONDS = 0.000_1, 0.001
 """The budgets that apply when a queue is more than half full or a message has waited too long."""
-LONG_SECONDS = 5.0
+BACKLOG_AGE_SECONDS = 5.0
 """Queueing delay that counts as a backlog: a third of the default host lease (contract 1.5)."""
-HURRIED_TURN_SECONDS = 0.001
+HURRY_ITERATION_SECONDS = 0.001
 """The budget per iteration while no requests are being served. There are no pauses in that mode."""
 PAUSE_SECONDS = 0.001
 """Pause between batches. A request needs several loop iterations, so yielding once is
 not enough.
 """
-JOBS = 64
+MAX_JOBS = 64
 """Maximum number of jobs in progress."""
 STACK_BYTES = 512 << 10
 """Stack size of the worker thread. The default of 8 MiB matters when address space is limited."""
-PATIENCE_SECONDS = 0.005
+JOB_WAIT_TIMEOUT = 0.005
 """If the worker thread has not completed a job within this time, the event loop runs it."""
 
 
@@ -77,7 +77,7 @@ Handler = Callable[[Delivery], Job | None]
 
 
 @dataclass(slots=True)
-class Feed:
+class QueuedSubscription:
     """A subscription's handler and queue limit."""
 
     handler: Handler
@@ -85,7 +85,7 @@ class Feed:
     queued: int = 0
 
 
-class BusQueue:
+class NatsQueue:
     """The message queue shared by all `subscriptions`, which are keyed by subject.
 
     `before_batch` is called before each batch. `counters` must contain `drops` and
@@ -94,25 +94,25 @@ class BusQueue:
     """
 
     def __init__(
-        self, counters: dict[str, int], say: RateLimitedLogger, before: Callable[[], None] | None
+        self, counters: dict[str, int], log: RateLimitedLogger, before_batch: Callable[[], None] | None
     ) -> None:
-        self._before = before
-        self.feeds: dict[str, Feed] = {}
+        self._before_batch = before_batch
+        self.subscriptions: dict[str, QueuedSubscription] = {}
         self._counters = counters
-        self._log = say
-        self._waiting: deque[tuple[Feed, Delivery, float] | asyncio.Future[None]] = deque()
+        self._log = log
+        self._waiting: deque[tuple[QueuedSubscription, Delivery, float] | asyncio.Future[None]] = deque()
         self._bytes = 0
-        self._jobs: deque[_Begun] = deque()
-        self._begun_now: list[_Begun] = []  # not yet submitted to the worker thread
+        self._jobs: deque[_PendingJob] = deque()
+        self._unsubmitted: list[_PendingJob] = []  # not yet submitted to the worker thread
         self._scheduled = False
         self._spent = 0.0
-        self._helper: _Thread | None = None
+        self._worker: _WorkerThread | None = None
         self.hurry = False
 
     def add(self, name: str, delivery: Delivery) -> None:
         """Queue a message for a subscription, or drop it if the queue is full."""
-        feed, size = self.feeds[name], delivery.size
-        if feed.queued >= feed.limit or self._bytes + size > QUEUED_BYTES:
+        subscription, size = self.subscriptions[name], delivery.size
+        if subscription.queued >= subscription.limit or self._bytes + size > MAX_QUEUED_BYTES:
             self._counters["drops"] += 1
             self._log(
                 logging.WARNING,
@@ -120,12 +120,12 @@ class BusQueue:
                 f"nats: queue is full, dropped a message for {name}",
             )
             return
-        feed.queued += 1
+        subscription.queued += 1
         self._bytes += size
-        self._waiting.append((feed, delivery, time.monotonic()))
+        self._waiting.append((subscription, delivery, time.monotonic()))
         self._schedule()
 
-    async def handled(self) -> None:
+    async def wait_handled(self) -> None:
         """Wait until all currently queued messages have been handled."""
         if self._waiting or self._jobs:
             done = asyncio.get_running_loop().create_future()
@@ -138,58 +138,58 @@ class BusQueue:
         for waiting in self._waiting:
             if isinstance(waiting, asyncio.Future) and not waiting.done():
                 waiting.set_result(None)
-        for parts in (self._waiting, self._jobs, self._begun_now):
+        for parts in (self._waiting, self._jobs, self._unsubmitted):
             parts.clear()
-        if self._helper is not None:
-            self._helper.end()
-            self._helper = None
+        if self._worker is not None:
+            self._worker.stop()
+            self._worker = None
 
-    def pressing(self, now: float) -> bool:
+    def is_backlogged(self, now: float) -> bool:
         """Return whether the backlog is large enough to give the next batch more time."""
-        if 2 * self._bytes > QUEUED_BYTES:
+        if 2 * self._bytes > MAX_QUEUED_BYTES:
             return True
         first = self._waiting[0] if self._waiting else None
-        if isinstance(first, tuple) and now - first[2] > LONG_SECONDS:
+        if isinstance(first, tuple) and now - first[2] > BACKLOG_AGE_SECONDS:
             return True
-        return any(2 * feed.queued > feed.limit for feed in self.feeds.values())
+        return any(2 * subscription.queued > subscription.limit for subscription in self.subscriptions.values())
 
     # --- batch processing
 
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._turn)
+            asyncio.get_running_loop().call_soon(self._run_batch)
 
-    def _turn(self) -> None:
+    def _run_batch(self) -> None:
         """Handle one batch, and schedule the next."""
-        if self._before is not None:
-            self._run(self._before)
-        begun = now = time.monotonic()
-        turn, batch, pause, patience = TURN_SECONDS, BATCH_SECONDS, PAUSE_SECONDS, PATIENCE_SECONDS
+        if self._before_batch is not None:
+            self._run(self._before_batch)
+        started_at = now = time.monotonic()
+        budget, batch, pause, job_timeout = ITERATION_SECONDS, BATCH_SECONDS, PAUSE_SECONDS, JOB_WAIT_TIMEOUT
         if self.hurry:
-            turn, batch, pause, patience = HURRIED_TURN_SECONDS, float("inf"), 0.0, 0.0
-        elif self.pressing(now):
-            turn, batch = PRESSING_TURN_SECONDS, PRESSING_BATCH_SECONDS
-        while now < begun + turn and (self._finish_one(now - patience) or self._begin_one(now)):
+            budget, batch, pause, job_timeout = HURRY_ITERATION_SECONDS, float("inf"), 0.0, 0.0
+        elif self.is_backlogged(now):
+            budget, batch = BACKLOG_ITERATION_SECONDS, BACKLOG_BATCH_SECONDS
+        while now < started_at + budget and (self._finish_next(now - job_timeout) or self._start_next(now)):
             now = time.monotonic()
-        self._spent += now - begun
+        self._spent += now - started_at
         loop = asyncio.get_running_loop()
-        if self._spent < batch and (self._may_finish(now - patience) or self._may_begin()):
-            loop.call_soon(self._turn)
+        if self._spent < batch and (self._can_finish(now - job_timeout) or self._can_start()):
+            loop.call_soon(self._run_batch)
             return
         self._spent = 0.0
-        if self._begun_now:
-            self._have_help(tuple(self._begun_now))
-            self._begun_now.clear()
+        if self._unsubmitted:
+            self._submit(tuple(self._unsubmitted))
+            self._unsubmitted.clear()
         self._scheduled = bool(self._jobs or self._waiting)
         if self._scheduled:
-            loop.call_later(pause, self._turn)
+            loop.call_later(pause, self._run_batch)
 
-    def _have_help(self, jobs: Sequence["_Begun"]) -> None:
+    def _submit(self, jobs: Sequence["_PendingJob"]) -> None:
         try:
-            if self._helper is None:
-                self._helper = _Thread()
-            self._helper.help_with(jobs)
+            if self._worker is None:
+                self._worker = _WorkerThread()
+            self._worker.submit(jobs)
         except RuntimeError as error:  # cannot start a thread, so the event loop runs the jobs
             self._log(
                 logging.WARNING,
@@ -197,50 +197,50 @@ class BusQueue:
                 f"nats: cannot start the signature verification thread: {error}",
             )
 
-    def _may_begin(self) -> bool:
+    def _can_start(self) -> bool:
         """Return whether another message may start before the current jobs have finished."""
-        if not self._waiting or len(self._jobs) >= JOBS:
+        if not self._waiting or len(self._jobs) >= MAX_JOBS:
             return False
         return not (self._jobs and isinstance(self._waiting[0], asyncio.Future))
 
-    def _begin_one(self, now: float) -> bool:
-        if not self._may_begin():
+    def _start_next(self, now: float) -> bool:
+        if not self._can_start():
             return False
         entry = self._waiting.popleft()
         if isinstance(entry, asyncio.Future):
             if not entry.done():
                 entry.set_result(None)
             return True
-        feed, delivery, _ = entry
-        job = self._run(feed.handler, delivery)
+        subscription, delivery, _ = entry
+        job = self._run(subscription.handler, delivery)
         if job is None:
-            self._took(feed, delivery.size)
+            self._release(subscription, delivery.size)
         else:
-            begun = _Begun(feed, delivery.size, job, now)
-            self._jobs.append(begun)
+            pending = _PendingJob(subscription, delivery.size, job, now)
+            self._jobs.append(pending)
             if not self.hurry:  # in hurry mode the event loop does not wait for the thread
-                self._begun_now.append(begun)
+                self._unsubmitted.append(pending)
         return True
 
-    def _may_finish(self, long_ago: float) -> bool:
+    def _can_finish(self, cutoff: float) -> bool:
         """Return whether the worker thread has completed the first job or has run out of time."""
-        return bool(self._jobs) and (self._jobs[0].worked or self._jobs[0].at <= long_ago)
+        return bool(self._jobs) and (self._jobs[0].completed or self._jobs[0].started_at <= cutoff)
 
-    def _finish_one(self, long_ago: float) -> bool:
-        if not self._may_finish(long_ago):
+    def _finish_next(self, cutoff: float) -> bool:
+        if not self._can_finish(cutoff):
             return False
-        begun = self._jobs.popleft()
-        self._run(begun.finish)
-        self._took(begun.feed, begun.size)
+        pending = self._jobs.popleft()
+        self._run(pending.finish)
+        self._release(pending.subscription, pending.size)
         return True
 
-    def _took(self, feed: Feed, size: int) -> None:
-        feed.queued -= 1
+    def _release(self, subscription: QueuedSubscription, size: int) -> None:
+        subscription.queued -= 1
         self._bytes -= size
 
-    def _run(self, part: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
+    def _run(self, callback: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
         try:
-            return part(*args, **kwargs)
+            return callback(*args, **kwargs)
         # A handler can also raise CancelledError by reading a canceled future. Neither may stop the
         # queue.
         except (Exception, asyncio.CancelledError) as error:
@@ -250,21 +250,21 @@ class BusQueue:
 
 
 @dataclass(slots=True)
-class _Begun:
-    feed: Feed
+class _PendingJob:
+    subscription: QueuedSubscription
     size: int
     job: Job
-    at: float
-    worked: bool = False
+    started_at: float
+    completed: bool = False
     error: BaseException | None = None
 
     def work(self) -> None:
-        if not self.worked:
+        if not self.completed:
             try:
                 self.job.work()
             except (Exception, asyncio.CancelledError) as error:
                 self.error = error
-            self.worked = True
+            self.completed = True
 
     def finish(self) -> None:
         self.work()
@@ -273,7 +273,7 @@ class _Begun:
         self.job.finish()
 
 
-class _Thread:
+class _WorkerThread:
     """A worker thread that runs jobs.
 
     A busy event loop rarely releases the GIL, so the loop runs a job itself after a timeout. Both
@@ -281,22 +281,22 @@ class _Thread:
     """
 
     def __init__(self) -> None:
-        self._batches: SimpleQueue[Sequence[_Begun]] = SimpleQueue()
-        self._runner = threading.Thread(target=self._run, name="bus jobs", daemon=True)
-        before = threading.stack_size(STACK_BYTES)
+        self._batches: SimpleQueue[Sequence[_PendingJob]] = SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="bus jobs", daemon=True)
+        previous_size = threading.stack_size(STACK_BYTES)
         try:
-            self._runner.start()
+            self._thread.start()
         finally:
-            threading.stack_size(before)
+            threading.stack_size(previous_size)
 
-    def help_with(self, jobs: Sequence[_Begun]) -> None:
-        if self._batches.qsize() < JOBS:  # otherwise the thread is too far behind
+    def submit(self, jobs: Sequence[_PendingJob]) -> None:
+        if self._batches.qsize() < MAX_JOBS:  # otherwise the thread is too far behind
             self._batches.put(jobs)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop the thread and wait up to one second for it to exit."""
         self._batches.put(())
-        self._runner.join(1.0)
+        self._thread.join(1.0)
 
     def _run(self) -> None:
         while jobs := self._batches.get():

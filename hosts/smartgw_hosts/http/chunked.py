@@ -3,15 +3,15 @@
 import sys
 from typing import NoReturn
 
-from smartgw_hosts.http.heads import lines_so_far, only_lengthens
-from smartgw_hosts.http.syntax import LINE_BYTES, Bounds, MessageRefused, is_token
+from smartgw_hosts.http.heads import is_valid_prefix, only_extends_line
+from smartgw_hosts.http.syntax import LINE_BYTES, HeadLimits, MessageRefused, is_token
 
 _HEX_BYTES = b"0123456789abcdefABCDEF"
 _MAX_CHUNK_LINE = 1024
 _MAX_DIGITS = 15
 _MAX_SMALL_LINE = 32  # includes the CRLF; limit for the small-chunk fast path
 _MAX_EXTENSION_BYTES = 16_384
-_MANY_CHUNKS = 512
+_CHUNKS_PER_BATCH = 512
 # Parser states.
 _SIZE, _DATA, _DATA_END, _TRAILER = range(4)
 # A body may arrive as millions of tiny chunks, so small sizes are looked up instead of parsed.
@@ -33,8 +33,8 @@ class ChunkedBody:
 
     __slots__ = (
         "_extension_bytes",
-        "_held",
-        "_left",
+        "_buffer",
+        "_remaining",
         "_max_fields",
         "_max_trailer",
         "_state",
@@ -43,10 +43,10 @@ class ChunkedBody:
         "trailers",
     )
 
-    def __init__(self, bounds: Bounds) -> None:
+    def __init__(self, bounds: HeadLimits) -> None:
         self._state = _SIZE
-        self._left = 0
-        self._held = b""
+        self._remaining = 0
+        self._buffer = b""
         self._extension_bytes = 0
         self._max_trailer = bounds.field_line
         self._max_fields = bounds.fields
@@ -54,7 +54,7 @@ class ChunkedBody:
         self.done = False
         self.trailers: list[bytes] = []
 
-    def feed(self, data: bytes, start: int = 0, most: int = sys.maxsize) -> tuple[bytes, int]:
+    def feed(self, data: bytes, start: int = 0, max_chunks: int = sys.maxsize) -> tuple[bytes, int]:
         """Decode `data` from `start`. Return the payload and the index after the decoded part.
 
         Data after the end of the body belongs to the next message. Decoding stops after
@@ -63,31 +63,31 @@ class ChunkedBody:
         Raises:
             MessageRefused: if the body is malformed. The connection must then be closed.
         """
-        if self._held:
-            more = data[start:]
-            if self._state == _TRAILER and only_lengthens(self._held, more):
-                self._held += more
-                if len(self._held) > self._max_trailer + 3:
+        if self._buffer:
+            new_data = data[start:]
+            if self._state == _TRAILER and only_extends_line(self._buffer, new_data):
+                self._buffer += new_data
+                if len(self._buffer) > self._max_trailer + 3:
                     self._refuse_long_trailers()
                 return b"", len(data)
-            data = self._held + more
-            base = start - len(self._held)
+            data = self._buffer + new_data
+            base = start - len(self._buffer)
             start = 0
-            self._held = b""
+            self._buffer = b""
         else:
             base = 0
         payload: list[bytes] = []
-        most += self.chunks
+        max_chunks += self.chunks
         small = False
         i = start
         size = len(data)
         while i < size and not self.done:
             state = self._state
             if state == _DATA:
-                end = i + self._left
+                end = i + self._remaining
                 if end > size:
                     payload.append(data[i:])
-                    self._left = end - size
+                    self._remaining = end - size
                     i = size
                     break
                 payload.append(data[i:end])
@@ -102,36 +102,36 @@ class ChunkedBody:
                 self._state = _SIZE
             elif state == _SIZE:
                 if small:
-                    i = self._small_chunks(data, i, payload, most)
-                if self.chunks >= most:
+                    i = self._decode_small_chunks(data, i, payload, max_chunks)
+                if self.chunks >= max_chunks:
                     return b"".join(payload), base + i
                 end = data.find(b"\n", i, i + _MAX_CHUNK_LINE)
                 if end < 0:
-                    self._check_open_size_line(data[i : i + _MAX_CHUNK_LINE], size - i)
+                    self._check_partial_size_line(data[i : i + _MAX_CHUNK_LINE], size - i)
                     break
-                self._size_line(data[i:end])
-                small = self._left < 256
+                self._parse_size_line(data[i:end])
+                small = self._remaining < 256
                 i = end + 1
             else:
-                i = self._trailer_section(data, i)
+                i = self._parse_trailers(data, i)
                 if i < 0:
                     i = size
                     break
         if i < size and not self.done:
-            self._held = data[i:]
+            self._buffer = data[i:]
             i = size
         if len(payload) == 1:
             return payload[0], base + i
         return b"".join(payload), base + i
 
-    def feed_some(self, data: bytes, start: int = 0) -> tuple[bytes, int]:
+    def feed_batch(self, data: bytes, start: int = 0) -> tuple[bytes, int]:
         """Like `feed`, but stop after about half a millisecond's worth of chunks."""
-        return self.feed(data, start, _MANY_CHUNKS)
+        return self.feed(data, start, _CHUNKS_PER_BATCH)
 
-    def _small_chunks(self, data: bytes, i: int, payload: list[bytes], most: int) -> int:
+    def _decode_small_chunks(self, data: bytes, i: int, payload: list[bytes], max_chunks: int) -> int:
         """Decode complete small chunks from index `i`, and return the index where they end."""
         before = len(payload)
-        last = before + most - self.chunks
+        last = before + max_chunks - self.chunks
         find, size_of, append = data.find, _SMALL_SIZES.get, payload.append
         while len(payload) < last:
             end = find(b"\r\n", i, i + _MAX_SMALL_LINE)
@@ -140,7 +140,7 @@ class ChunkedBody:
             line = data[i:end]
             size, extension = size_of(line), 0
             if size is None:
-                size, extension = _odd_size(line)
+                size, extension = _parse_unusual_size(line)
             if not size or self._extension_bytes + extension > _MAX_EXTENSION_BYTES:
                 break
             begin = end + 2
@@ -153,14 +153,14 @@ class ChunkedBody:
         self.chunks += len(payload) - before
         return i
 
-    def _check_open_size_line(self, line: bytes, available: int) -> None:
+    def _check_partial_size_line(self, line: bytes, available: int) -> None:
         if available >= _MAX_CHUNK_LINE:
             raise MessageRefused(400, f"a chunk line is longer than {_MAX_CHUNK_LINE} bytes")
         digits = line.partition(b";")[0]
         if digits.rstrip(b"\r").translate(None, _HEX_BYTES) or b"\r" in line[:-1]:
             raise MessageRefused(400, "a chunk size is not a hexadecimal number")
 
-    def _size_line(self, line: bytes) -> None:
+    def _parse_size_line(self, line: bytes) -> None:
         if line[-1:] != b"\r" or line.translate(None, LINE_BYTES) != b"\r":
             raise MessageRefused(400, "a chunk line does not end with CRLF")
         digits, semicolon, extension = line[:-1].partition(b";")
@@ -171,13 +171,13 @@ class ChunkedBody:
             if self._extension_bytes > _MAX_EXTENSION_BYTES:
                 raise MessageRefused(400, "too many bytes of chunk extensions")
         self.chunks += 1
-        self._left = int(digits, 16)
-        self._state = _DATA if self._left else _TRAILER
+        self._remaining = int(digits, 16)
+        self._state = _DATA if self._remaining else _TRAILER
 
     def _refuse_long_trailers(self) -> NoReturn:
         raise MessageRefused(431, f"the trailers are longer than {self._max_trailer} bytes")
 
-    def _trailer_section(self, data: bytes, start: int) -> int:
+    def _parse_trailers(self, data: bytes, start: int) -> int:
         """Return the index after the trailer section, or buffer it and return -1 if incomplete."""
         end = start if data[start : start + 2] == b"\r\n" else data.find(b"\r\n\r\n", start)
         if end < 0:
@@ -185,13 +185,13 @@ class ChunkedBody:
             # Allow for a terminator that is missing only its last byte.
             if len(part) > self._max_trailer + 3:
                 self._refuse_long_trailers()
-            if not lines_so_far(part):
+            if not is_valid_prefix(part):
                 raise MessageRefused(400, "a trailer line does not end with CRLF")
             if part.count(b"\r\n") > self._max_fields:
                 raise MessageRefused(431, f"more than {self._max_fields} trailer fields")
             if part[:1] == b"\r" and len(part) > 1:
                 raise MessageRefused(400, "the body does not end with CRLF")
-            self._held = part
+            self._buffer = part
             return -1
         if end > start:
             section = data[start:end]
@@ -212,7 +212,7 @@ class ChunkedBody:
         return end + 2
 
 
-def _odd_size(line: bytes) -> tuple[int, int]:
+def _parse_unusual_size(line: bytes) -> tuple[int, int]:
     """Return the size and extension length of a chunk header with padding or an extension.
 
     The size is 0 if the header is invalid or the chunk is not small.

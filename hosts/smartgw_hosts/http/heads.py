@@ -13,15 +13,15 @@ from smartgw_hosts.http.syntax import (
     MAX_METHOD,
     METHODS,
     describe_bad_header,
-    members,
-    name_as_read,
-    only,
+    split_header_list,
+    normalize_header_name,
+    allowed_bytes_table,
     repair_headers,
     request_line,
     split_target,
     status_line,
 )
-from smartgw_hosts.http.syntax import Bounds as Bounds
+from smartgw_hosts.http.syntax import HeadLimits as Bounds
 from smartgw_hosts.http.syntax import MessageRefused as MessageRefused
 from smartgw_hosts.http.syntax import is_token as is_token
 
@@ -37,9 +37,9 @@ CODING: Final = 5
 CONNECTION: Final = 6
 UPGRADE: Final = 7
 EXPECT: Final = 8
-NOTED: Final = 16
-KEPT: Final = 32
-ALIKE: Final = 48
+CAPTURED: Final = 16
+CAPTURED_AND_FORWARDED: Final = 32
+ANY_SPELLING: Final = 48
 
 CHUNKED: Final = -1
 """Sentinel body length for a chunked message."""
@@ -51,9 +51,9 @@ HTTP_10: Final = 10
 HTTP_11: Final = 11
 HTTP_2: Final = 20
 
-_LINE: Final = only(LINE_BYTES)
-_PLAIN_TARGET: Final = only(LINE_BYTES.translate(None, b"\t #"))
-_PLAIN_HOST: Final = only(b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-_:[]")
+_LINE: Final = allowed_bytes_table(LINE_BYTES)
+_PLAIN_TARGET: Final = allowed_bytes_table(LINE_BYTES.translate(None, b"\t #"))
+_PLAIN_HOST: Final = allowed_bytes_table(b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-_:[]")
 _OWS: Final = b" \t"
 # Search by integer, because `bytes in bytes` makes CPython raise and discard an exception.
 _TAB: Final = 0x09
@@ -61,7 +61,7 @@ _SPACE: Final = 0x20
 _COMMA: Final = 0x2C
 _P: Final = 0x50
 """The first byte of POST, PUT and PATCH."""
-_AROUND: Final = len(b"  HTTP/1.1\r\nHost: \r\n")
+_HEAD_OVERHEAD_BYTES: Final = len(b"  HTTP/1.1\r\nHost: \r\n")
 """Size of a head excluding its method, target, host and other header lines."""
 _FRAMING = {b"host": HOST, b"content-length": LENGTH, b"transfer-encoding": CODING}
 _CONTROL = {b"connection": CONNECTION, b"upgrade": UPGRADE, b"expect": EXPECT}
@@ -72,14 +72,14 @@ _NEVER_NOMINATED = frozenset(
 _HOST_AND_PORT = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[0-9A-Za-z_.-]+)(?::[0-9]*)?\Z")
 # Limits on the number of Connection options and Upgrade protocols.
 _MAX_OPTIONS, _MAX_PROTOCOLS = 128, 16
-_MAX_REMEMBERED_NAME = 64
-_MAX_REMEMBERED_LINE: Final = 160
+_MAX_CACHED_NAME_BYTES = 64
+_MAX_CACHED_LINE_BYTES: Final = 160
 # Limits for the cache of header sections, which add up to a few megabytes.
-_MAX_SECTION: Final = 1_024
+_MAX_SECTION_BYTES: Final = 1_024
 _MAX_SECTIONS: Final = 512
 
 
-class FieldNames:
+class HeaderClassifier:
     """Maps header names to their kind, and caches the heads parsed with that mapping.
 
     `classify` returns the kind of a name normalized by `normalize_header_name`. A header with an
@@ -91,16 +91,16 @@ class FieldNames:
         lines: a bounded cache of the kind of each complete header line.
     """
 
-    __slots__ = ("_answers", "_bound", "_bounds", "_classify", "_sections", "kinds", "lines")
+    __slots__ = ("_responses", "_max_entries", "_bounds", "_classify", "_sections", "kinds", "lines")
 
-    def __init__(self, classify: Callable[[bytes], int], bound: int = 4_096) -> None:
+    def __init__(self, classify: Callable[[bytes], int], max_entries: int = 4_096) -> None:
         self.kinds: dict[bytes, int] = {}
         self.lines: dict[bytes, int] = {}
         self._sections: dict[bytes, tuple[RequestHead, int]] = {}
-        self._answers: dict[bytes, ResponseHead | None] = {}
+        self._responses: dict[bytes, ResponseHead | None] = {}
         self._bounds: Bounds | None = None
         self._classify = classify
-        self._bound = bound
+        self._max_entries = max_entries
 
     def __getitem__(self, name: bytes) -> int:
         kind = self.kinds.get(name)
@@ -113,17 +113,17 @@ class FieldNames:
         lower = name.lower()
         kind = _FRAMING.get(lower) or _CONTROL.get(lower)
         if kind is None:
-            plain = name_as_read(name)
+            plain = normalize_header_name(name)
             kind = DROP if plain in _FRAMING else self._classify(plain)
-            if kind != PASS and kind < ALIKE and plain != lower:
+            if kind != PASS and kind < ANY_SPELLING and plain != lower:
                 kind = DROP
-        if len(name) <= _MAX_REMEMBERED_NAME:
-            if len(self.kinds) >= self._bound:
+        if len(name) <= _MAX_CACHED_NAME_BYTES:
+            if len(self.kinds) >= self._max_entries:
                 self.kinds.clear()
             self.kinds[name] = kind
         return kind
 
-    def of_line(self, line: bytes) -> int:
+    def classify_line(self, line: bytes) -> int:
         """Return the kind of a header line. Raises MessageRefused if the line is malformed.
 
         Results are cached, because even a new head consists mostly of previously seen lines.
@@ -136,35 +136,35 @@ class FieldNames:
         kind = self[name]
         if not colon:
             raise MessageRefused(400, "a header line has no colon")
-        if len(line) <= _MAX_REMEMBERED_LINE:
-            if len(self.lines) >= self._bound:
+        if len(line) <= _MAX_CACHED_LINE_BYTES:
+            if len(self.lines) >= self._max_entries:
                 self.lines.clear()
             self.lines[line] = kind
         return kind
 
-    def section(self, fields: bytes, most: int) -> "RequestHead | None":
+    def cached_request(self, fields: bytes, max_headers: int) -> "RequestHead | None":
         """Return the cached result for these header lines, or None.
 
         Clients repeat their headers in each request. If the lines do not include Host, the result
         has an empty `authority`. `max_headers` includes Host.
         """
-        known = self._sections.get(fields)
-        return known[0] if known is not None and known[1] < most else None
+        cached = self._sections.get(fields)
+        return cached[0] if cached is not None and cached[1] < max_headers else None
 
-    def remember(self, fields: bytes, head: "RequestHead", *, with_host: bool) -> None:
+    def cache_request(self, fields: bytes, head: "RequestHead", *, with_host: bool) -> None:
         """Cache the result for these header lines if they are likely to be repeated.
 
         `with_host` says whether the lines include Host. If not, Host is the first line of `head`.
         """
-        if len(fields) <= _MAX_SECTION and not head.length and not head.expect:
+        if len(fields) <= _MAX_SECTION_BYTES and not head.length and not head.expect:
             if len(self._sections) >= _MAX_SECTIONS:
                 self._sections.clear()
             authority = head.authority if with_host else b""
             lines = head.lines[0 if with_host else 1 :]
-            others = fields.count(b"\r\n") + int(bool(fields)) - int(with_host)
-            self._sections[fields] = head.again(b"", b"", authority, lines), others
+            other_count = fields.count(b"\r\n") + int(bool(fields)) - int(with_host)
+            self._sections[fields] = head.copy(b"", b"", authority, lines), other_count
 
-    def answer(self, head: bytes, bounds: Bounds) -> "ResponseHead | None":
+    def cached_response(self, head: bytes, bounds: Bounds) -> "ResponseHead | None":
         """Return the cached result for this response head, or None.
 
         Hosts often repeat entire heads, because usually only the Date header changes, once per
@@ -173,17 +173,17 @@ class FieldNames:
         if bounds is not self._bounds:
             # A head accepted under other limits may be too large under these.
             self._bounds = bounds
-            self._answers.clear()
-        return self._answers.get(head)
+            self._responses.clear()
+        return self._responses.get(head)
 
-    def remember_answer(self, head: bytes, response: "ResponseHead") -> None:
+    def cache_response(self, head: bytes, response: "ResponseHead") -> None:
         """Cache the result for a response head the second time it is seen."""
-        if len(head) > _MAX_SECTION or response.noted:
+        if len(head) > _MAX_SECTION_BYTES or response.captured:
             return
-        known = head in self._answers
-        if not known and len(self._answers) >= _MAX_SECTIONS:
-            self._answers.clear()
-        self._answers[head] = response.again() if known else None
+        cached = head in self._responses
+        if not cached and len(self._responses) >= _MAX_SECTIONS:
+            self._responses.clear()
+        self._responses[head] = response.copy() if cached else None
 
 
 class RequestHead:
@@ -196,7 +196,7 @@ class RequestHead:
         lines: unchanged field lines of kind PASS, MARK and KEPT, with Host and Content-Length,
             without CRLF. Host has the authority of an absolute-form target.
         marked: indexes in `lines` of the fields of kind MARK.
-        noted: values of the captured fields by kind, joined by `, `.
+        captured: values of the captured fields by kind, joined by `, `.
         nominated: the fields that Connection names. They are also removed from the trailers.
         length: length of the body, or CHUNKED.
         version: HTTP_10, HTTP_11 or HTTP_2.
@@ -214,7 +214,7 @@ class RequestHead:
         "marked",
         "method",
         "nominated",
-        "noted",
+        "captured",
         "target",
         "upgrade",
         "version",
@@ -225,7 +225,7 @@ class RequestHead:
     authority: bytes
     lines: list[bytes]
     marked: list[int]
-    noted: dict[int, bytes]
+    captured: dict[int, bytes]
     nominated: frozenset[bytes]
     length: int
     version: int
@@ -233,7 +233,7 @@ class RequestHead:
     upgrade: tuple[bytes, ...]
     expect: bool
 
-    def again(
+    def copy(
         self, method: bytes, target: bytes, authority: bytes, lines: list[bytes]
     ) -> "RequestHead":
         """Return a copy of this head with the given values replaced."""
@@ -243,7 +243,7 @@ class RequestHead:
         head.authority = authority
         head.lines = lines
         head.marked = self.marked
-        head.noted = self.noted
+        head.captured = self.captured
         head.length = self.length
         head.version = self.version
         head.nominated = self.nominated
@@ -270,7 +270,7 @@ class ResponseHead:
         "lines",
         "marked",
         "nominated",
-        "noted",
+        "captured",
         "phrase",
         "status",
         "upgrade",
@@ -280,13 +280,13 @@ class ResponseHead:
     phrase: bytes
     lines: list[bytes]
     marked: list[int]
-    noted: dict[int, bytes]
+    captured: dict[int, bytes]
     nominated: frozenset[bytes]
     length: int
     keep_alive: bool
     upgrade: tuple[bytes, ...]
 
-    def again(self) -> "ResponseHead":
+    def copy(self) -> "ResponseHead":
         """Return a copy whose lines can be changed."""
         head = ResponseHead()
         head.status = self.status
@@ -296,29 +296,29 @@ class ResponseHead:
         head.nominated = self.nominated
         head.lines = self.lines[:]
         head.marked = self.marked
-        head.noted = self.noted
+        head.captured = self.captured
         head.upgrade = self.upgrade
         return head
 
 
 _NO_MARKS: Final[list[int]] = []
-_NO_NOTES: Final[dict[int, bytes]] = {}
+_NONE_CAPTURED: Final[dict[int, bytes]] = {}
 _NONE_NOMINATED: Final[frozenset[bytes]] = frozenset()
 
 
-def lines_so_far(data: bytes) -> bool:
+def is_valid_prefix(data: bytes) -> bool:
     """Return whether `data` is a valid prefix of a sequence of CRLF-terminated lines."""
     if data[-1:] == b"\r":
         data = data[:-1]
     return data.translate(None, LINE_BYTES) == b"\r\n" * data.count(b"\r\n")
 
 
-def only_lengthens(held: bytes, data: bytes) -> bool:
+def only_extends_line(buffered: bytes, data: bytes) -> bool:
     """Return whether `data` only extends the last buffered line and needs no further check.
 
     This keeps the cost linear when a client sends one byte at a time.
     """
-    return held[-1:] not in (b"", b"\r") and not data.translate(None, LINE_BYTES)
+    return buffered[-1:] not in (b"", b"\r") and not data.translate(None, LINE_BYTES)
 
 
 def check_partial(data: bytes, bounds: Bounds) -> None:
@@ -332,7 +332,7 @@ def check_partial(data: bytes, bounds: Bounds) -> None:
         if first < 0 or first > bounds.target + MAX_METHOD + 16:
             raise MessageRefused(414, f"the target is longer than {bounds.target} bytes")
         raise MessageRefused(431, f"the head is longer than {bounds.head} bytes")
-    if not lines_so_far(data):
+    if not is_valid_prefix(data):
         raise MessageRefused(400, "a line contains a control character or does not end with CRLF")
     if (
         data.count(b"\r\n") > bounds.fields + 2
@@ -344,7 +344,7 @@ def check_partial(data: bytes, bounds: Bounds) -> None:
         split_target(method, target)
 
 
-def parse_request(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead:
+def parse_request(head: bytes, names: HeaderClassifier, bounds: Bounds) -> RequestHead:
     """Parse a request head.
 
     Args:
@@ -357,20 +357,20 @@ def parse_request(head: bytes, names: FieldNames, bounds: Bounds) -> RequestHead
     return parse_parts(first, fields, names, bounds)
 
 
-def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) -> RequestHead:
+def parse_parts(first: bytes, fields: bytes, names: HeaderClassifier, bounds: Bounds) -> RequestHead:
     """Like `parse_request`, but with the request line and header lines passed separately."""
-    section, named = None, None
+    header_section, host_line = None, None
     # Do not cache POST, PUT and PATCH headers, because Content-Length changes with each body.
     if first.endswith(b" HTTP/1.1") and first[0] != _P:
-        section = fields
+        header_section = fields
         if fields.startswith(b"Host: "):
             # Most clients send Host first. The remaining headers are then the same for every
             # hostname.
-            named, _, section = fields.partition(b"\r\n")
-            named = named[6:]
+            host_line, _, header_section = fields.partition(b"\r\n")
+            host_line = host_line[6:]
         method, _, target = first[: len(first) - 9].partition(b" ")
         repeated = parse_repeated(
-            method, target, host=named, fields=section, names=names, bounds=bounds
+            method, target, host=host_line, fields=header_section, names=names, bounds=bounds
         )
         if repeated is not None:
             return repeated
@@ -384,45 +384,45 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
         (target, None) if target[:1] == b"/" else split_target(method, target)
     )
     request.version = HTTP_10 + minor
-    kept: list[bytes] = []
+    forwarded: list[bytes] = []
     marked = _NO_MARKS
-    noted = _NO_NOTES
+    captured = _NONE_CAPTURED
     host = length = coding = connection = upgrade = expect = None
-    host_place = 0
+    host_index = 0
     for line in lines:
-        kind = names.of_line(line)
+        kind = names.classify_line(line)
         if kind == PASS:
-            kept.append(line)
+            forwarded.append(line)
             continue
         value = line.partition(b":")[2]
         if kind == HOST:
             if host is not None:
                 raise MessageRefused(400, "more than one Host header")
             host = value.strip(_OWS)
-            host_place = len(kept)
-            kept.append(line)
+            host_index = len(forwarded)
+            forwarded.append(line)
         elif kind == CONNECTION:
             value = value.strip(_OWS).lower()
             connection = value if connection is None else connection + b"," + value
-        elif kind >= NOTED:
-            if noted is _NO_NOTES:
-                noted = {}
+        elif kind >= CAPTURED:
+            if captured is _NONE_CAPTURED:
+                captured = {}
             value = value.strip(_OWS)
-            noted[kind] = noted[kind] + b", " + value if kind in noted else value
-            if kind >= KEPT:
-                kept.append(line)
+            captured[kind] = captured[kind] + b", " + value if kind in captured else value
+            if kind >= CAPTURED_AND_FORWARDED:
+                forwarded.append(line)
         elif kind == LENGTH:
             if length is not None:
                 raise MessageRefused(400, "more than one Content-Length header")
             length = _content_length(value.strip(_OWS))
-            kept.append(line)
+            forwarded.append(line)
         elif kind == CODING:
             if coding is not None:
                 raise MessageRefused(400, "more than one Transfer-Encoding header")
             coding = _transfer_coding(value)
         elif kind == MARK:
-            marked = [*marked, len(kept)]
-            kept.append(line)
+            marked = [*marked, len(forwarded)]
+            forwarded.append(line)
         elif kind == UPGRADE:
             value = value.strip(_OWS).lower()
             upgrade = value if upgrade is None else upgrade + b"," + value
@@ -442,10 +442,10 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
         # valid.
         request.authority = authority
         if host is None:
-            kept.insert(0, b"Host: " + authority)
-            marked = [place + 1 for place in marked]
+            forwarded.insert(0, b"Host: " + authority)
+            marked = [index + 1 for index in marked]
         elif _HOST_AND_PORT.match(host):
-            kept[host_place] = b"Host: " + authority
+            forwarded[host_index] = b"Host: " + authority
         else:
             raise MessageRefused(400, "the Host header must contain exactly one host")
     if coding is not None:
@@ -459,13 +459,13 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
     request.upgrade = ()
     nominated = _NONE_NOMINATED
     if connection is not None and connection != b"keep-alive":
-        options, nominated, kept, marked = _connection_options(connection, kept, marked)
+        options, nominated, forwarded, marked = _connection_options(connection, forwarded, marked)
         if b"close" in options:
             request.keep_alive = False
         elif b"keep-alive" in options:
             request.keep_alive = True
         if upgrade is not None and minor and b"upgrade" in options:
-            request.upgrade = tuple(members(upgrade, _MAX_PROTOCOLS))
+            request.upgrade = tuple(split_header_list(upgrade, _MAX_PROTOCOLS))
     elif connection is not None:
         request.keep_alive = True
     # RFC 9110 10.1.1: Expect is ignored in HTTP/1.0 requests. An unknown expectation is checked
@@ -474,11 +474,11 @@ def parse_parts(first: bytes, fields: bytes, names: FieldNames, bounds: Bounds) 
     if request.expect and expect != b"100-continue":
         raise MessageRefused(417, "the only supported Expect value is 100-continue")
     request.nominated = nominated
-    request.lines = kept
+    request.lines = forwarded
     request.marked = marked
-    request.noted = noted
-    if section is not None and authority is None:
-        names.remember(section, request, with_host=named is None)
+    request.captured = captured
+    if header_section is not None and authority is None:
+        names.cache_request(header_section, request, with_host=host_line is None)
     return request
 
 
@@ -487,7 +487,7 @@ def parse_repeated(
     target: bytes,
     host: bytes | None,
     fields: bytes,
-    names: FieldNames,
+    names: HeaderClassifier,
     bounds: Bounds,
 ) -> RequestHead | None:
     """Return the head of an HTTP/1.1 request whose headers have been parsed before.
@@ -498,26 +498,26 @@ def parse_repeated(
         host: the value of Host if it precedes `fields`, or None if `fields` includes it.
         fields: the header lines, separated by CRLF.
     """
-    known = names.section(fields, bounds.fields)
+    cached = names.cached_request(fields, bounds.fields)
     if (
-        known is None
+        cached is None
         or (method != b"GET" and method not in METHODS)
         or len(target) > bounds.target
-        or len(method) + len(target) + len(host or b"") + len(fields) + _AROUND > bounds.field_line
+        or len(method) + len(target) + len(host or b"") + len(fields) + _HEAD_OVERHEAD_BYTES > bounds.field_line
         or not target.startswith(b"/")
         or target.translate(_PLAIN_TARGET) != target
     ):
         return None
     if host is None:
-        host = known.authority
-        return known.again(method, target, host, known.lines[:]) if host else None
-    if known.authority or not host or host.translate(_PLAIN_HOST) != host:
+        host = cached.authority
+        return cached.copy(method, target, host, cached.lines[:]) if host else None
+    if cached.authority or not host or host.translate(_PLAIN_HOST) != host:
         return None
-    return known.again(method, target, host, [b"Host: " + host, *known.lines])
+    return cached.copy(method, target, host, [b"Host: " + host, *cached.lines])
 
 
 def parse_response(
-    head: bytes, names: FieldNames, bounds: Bounds, request_method: bytes
+    head: bytes, names: HeaderClassifier, bounds: Bounds, request_method: bytes
 ) -> ResponseHead:
     """Parse a response head. The request's method decides whether there is a body (RFC 9112 6.3).
 
@@ -525,27 +525,27 @@ def parse_response(
         MessageRefused: the response is invalid, so the client gets a 502.
     """
     # Responses to HEAD are framed differently.
-    repeats = request_method != b"HEAD"
-    known = names.answer(head, bounds) if repeats else None
-    if known is not None:
-        return known.again()
+    cacheable = request_method != b"HEAD"
+    cached = names.cached_response(head, bounds) if cacheable else None
+    if cached is not None:
+        return cached.copy()
     try:
         response = _parse_response(head, names, bounds, request_method)
-        if repeats:
-            names.remember_answer(head, response)
+        if cacheable:
+            names.cache_response(head, response)
         return response
-    except MessageRefused as refused:
+    except MessageRefused as error:
         if len(head) > bounds.head or head.count(b"\r\n") > bounds.fields:
             raise  # too large to try to repair
-        better = repair_headers(head)
-        if better is not None:
-            return _parse_response(better, names, bounds, request_method)
-        fault = describe_bad_header(head)
-        raise MessageRefused(refused.status, fault or refused.reason) from None
+        repaired = repair_headers(head)
+        if repaired is not None:
+            return _parse_response(repaired, names, bounds, request_method)
+        detail = describe_bad_header(head)
+        raise MessageRefused(error.status, detail or error.reason) from None
 
 
 def _parse_response(
-    head: bytes, names: FieldNames, bounds: Bounds, request_method: bytes
+    head: bytes, names: HeaderClassifier, bounds: Bounds, request_method: bytes
 ) -> ResponseHead:
     lines = head.split(b"\r\n")
     _check_line(lines[0])
@@ -553,37 +553,37 @@ def _parse_response(
     del lines[0]
     _check_size(len(head), lines, bounds)
     response = ResponseHead()
-    modern = keep_alive
-    kept: list[bytes] = []
+    is_http_11 = keep_alive
+    forwarded: list[bytes] = []
     marked = _NO_MARKS
-    noted = _NO_NOTES
+    captured = _NONE_CAPTURED
     length = coding = connection = upgrade = None
-    length_place = 0
+    length_index = 0
     for line in lines:
-        kind = names.of_line(line)
+        kind = names.classify_line(line)
         if kind == PASS:
-            kept.append(line)
+            forwarded.append(line)
             continue
         value = line.partition(b":")[2]
         if kind == LENGTH:
             if length is not None:
                 raise MessageRefused(502, "more than one Content-Length header")
             length = _content_length(value.strip(_OWS))
-            length_place = len(kept)
-            kept.append(line)
+            length_index = len(forwarded)
+            forwarded.append(line)
         elif kind == DROP:
             pass
         elif kind == MARK:
-            marked = [*marked, len(kept)]
-            kept.append(line)
+            marked = [*marked, len(forwarded)]
+            forwarded.append(line)
         elif kind == CONNECTION:
             value = value.strip(_OWS).lower()
             connection = value if connection is None else connection + b"," + value
-        elif kind >= NOTED:
-            if noted is _NO_NOTES:
-                noted = {}
+        elif kind >= CAPTURED:
+            if captured is _NONE_CAPTURED:
+                captured = {}
             value = value.strip(_OWS)
-            noted[kind] = noted[kind] + b", " + value if kind in noted else value
+            captured[kind] = captured[kind] + b", " + value if kind in captured else value
         elif kind == CODING:
             if coding is not None:
                 raise MessageRefused(502, "more than one Transfer-Encoding header")
@@ -592,28 +592,28 @@ def _parse_response(
             value = value.strip(_OWS).lower()
             upgrade = value if upgrade is None else upgrade + b"," + value
         else:  # Host and Expect mean nothing in a response
-            kept.append(line)
+            forwarded.append(line)
     if coding is not None:
         if length is not None:
             raise MessageRefused(502, "both Content-Length and Transfer-Encoding")
-        if not modern:
+        if not is_http_11:
             raise MessageRefused(502, "Transfer-Encoding in an HTTP/1.0 response")
     if length is not None and (status < 200 or status == 204):
         # RFC 9110 8.6: these responses never have a Content-Length.
-        del kept[length_place]
-        marked = [place - (place > length_place) for place in marked]
+        del forwarded[length_index]
+        marked = [index - (index > length_index) for index in marked]
     response.upgrade = ()
     nominated = _NONE_NOMINATED
     if connection == b"keep-alive":
         keep_alive = True
     elif connection is not None:
-        options, nominated, kept, marked = _connection_options(connection, kept, marked)
+        options, nominated, forwarded, marked = _connection_options(connection, forwarded, marked)
         if b"close" in options:
             keep_alive = False
         elif b"keep-alive" in options:
             keep_alive = True
-        if upgrade is not None and b"upgrade" in options and modern:
-            response.upgrade = tuple(members(upgrade, _MAX_PROTOCOLS))
+        if upgrade is not None and b"upgrade" in options and is_http_11:
+            response.upgrade = tuple(split_header_list(upgrade, _MAX_PROTOCOLS))
     if status < 200 or status == 204:
         response.length = 0
         if length or coding is not None:
@@ -636,19 +636,19 @@ def _parse_response(
     response.phrase = phrase
     response.keep_alive = keep_alive
     response.nominated = nominated
-    response.lines = kept
+    response.lines = forwarded
     response.marked = marked
-    response.noted = noted
+    response.captured = captured
     return response
 
 
-def is_line(line: bytes) -> bool:
+def is_valid_line(line: bytes) -> bool:
     """Return whether a line contains only bytes that are allowed in a message head."""
     return line.translate(_LINE) == line
 
 
 def _check_line(line: bytes) -> None:
-    if not is_line(line):
+    if not is_valid_line(line):
         raise MessageRefused(400, "a line contains a control character or does not end with CRLF")
 
 
@@ -687,17 +687,17 @@ def _connection_options(
     """
     if value.count(b",") >= _MAX_OPTIONS:
         raise MessageRefused(431, f"Connection has more than {_MAX_OPTIONS} options")
-    options = frozenset(name_as_read(part.strip(_OWS)) for part in value.split(b","))
+    options = frozenset(normalize_header_name(part.strip(_OWS)) for part in value.split(b","))
     nominated = options - _NEVER_NOMINATED - {b"close", b"keep-alive", b"upgrade", b"te", b""}
     if not nominated:
         return options, nominated, lines, marked
-    kept: list[bytes] = []
+    forwarded: list[bytes] = []
     still_marked: list[int] = []
     marks = frozenset(marked)
-    for place, line in enumerate(lines):
-        if name_as_read(line[: line.index(b":")]) in nominated:
+    for index, line in enumerate(lines):
+        if normalize_header_name(line[: line.index(b":")]) in nominated:
             continue
-        if place in marks:
-            still_marked.append(len(kept))
-        kept.append(line)
-    return options, nominated, kept, still_marked
+        if index in marks:
+            still_marked.append(len(forwarded))
+        forwarded.append(line)
+    return options, nominated, forwarded, still_marked

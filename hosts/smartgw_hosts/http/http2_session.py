@@ -32,26 +32,26 @@ from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.registry.token_bucket import TokenBucket
 
 # Buffered body bytes at which the sender is paused and resumed.
-_HIGH: Final = 262_144
-_LOW: Final = 65_536
-_HIGH_IN_ALL: Final = 1_048_576
+_HIGH_WATER_BYTES: Final = 262_144
+_LOW_WATER_BYTES: Final = 65_536
+_CONNECTION_HIGH_WATER_BYTES: Final = 1_048_576
 """Total buffered bytes above which a stalled stream is paused at `_LOW_WATER_BYTES`."""
-_AT_ONCE: Final = 131_072
+_WRITE_BATCH_BYTES: Final = 131_072
 """Bytes written between checks for back-pressure."""
-_PART: Final = 16_384
+_READ_BATCH_BYTES: Final = 16_384
 """Bytes received between checks for a flood."""
 _CONTROL_RATE, _CONTROL_BURST = 33, 1_000
 """Rate limit for PING, SETTINGS and similar frames. A few per minute is normal."""
-_ENDLESS: Final = 1 << 62
+_UNLIMITED: Final = 1 << 62
 # WINDOW_UPDATE frames allowed per message part and per KiB sent, and the maximum accumulated
 # credit.
-_WINDOWS: Final = 4
-_MAX_WINDOWS: Final = 16_384
+_WINDOW_UPDATES_PER_PART: Final = 4
+_MAX_WINDOW_UPDATE_CREDIT: Final = 16_384
 PING_COST: Final = 2
 """Credit that a PING consumes. gRPC sends a PING per message to estimate the bandwidth-delay
 product.
 """
-NO_ERROR, INTERNAL_ERROR, REFUSED_STREAM, CANCEL, CALM = 0, 2, 7, 8, 11
+NO_ERROR, INTERNAL_ERROR, REFUSED_STREAM, CANCEL, ENHANCE_YOUR_CALM = 0, 2, 7, 8, 11
 
 
 class SessionStream(Protocol):
@@ -84,15 +84,15 @@ class Http2Session(asyncio.Protocol):
 
     __slots__ = (
         "_blocked",
-        "_choked",
+        "_write_paused",
         "_closing",
         "_control",
-        "_explained",
+        "_close_reason_known",
         "_flushing",
         "_h2",
-        "_leaving",
-        "_loose",
-        "_windows",
+        "_draining",
+        "_pending_resets",
+        "_window_update_credit",
         "flush_queue",
         "loop",
         "transport",
@@ -121,28 +121,28 @@ class Http2Session(asyncio.Protocol):
         self.loop = loop
         # Exceeding our limits gets an error response; exceeding the library's closes the
         # connection.
-        most = ngh2.Configuration(
+        config = ngh2.Configuration(
             auto_window_update=False,
             max_inbound_header_list_size=2 * bounds.head + 64 * bounds.fields,
             max_inbound_header_count=4 * bounds.fields,
             max_continuations=8 + bounds.head // 4_096,
-            stream_reset_rate_limit=(_ENDLESS, _ENDLESS) if any_resets else (1_000, 33),
-            glitch_rate_limit=(_ENDLESS, _ENDLESS) if any_resets else (10_000, 330),
+            stream_reset_rate_limit=(_UNLIMITED, _UNLIMITED) if any_resets else (1_000, 33),
+            glitch_rate_limit=(_UNLIMITED, _UNLIMITED) if any_resets else (10_000, 330),
         )
-        self._h2 = ngh2.Connection(role, most)
+        self._h2 = ngh2.Connection(role, config)
         self._h2.initiate_connection(settings)
         self._h2.set_local_window_size(window)
         self._blocked: set[SessionStream] = set()
-        self._loose: set[int] = set()
+        self._pending_resets: set[int] = set()
         self._control = TokenBucket(_CONTROL_RATE, _CONTROL_BURST)
-        self._windows = 0
-        self._flushing = self._choked = self._closing = self._leaving = False
-        self._explained = False
+        self._window_update_credit = 0
+        self._flushing = self._write_paused = self._closing = self._draining = False
+        self._close_reason_known = False
 
     # ---- implemented by subclasses ----
 
     @abstractmethod
-    def has(self, stream: SessionStream) -> bool:
+    def is_stream_open(self, stream: SessionStream) -> bool:
         """Return whether a stream is open for sending."""
 
     @abstractmethod
@@ -150,7 +150,7 @@ class Http2Session(asyncio.Protocol):
         """Count a connection that was closed because of a flood."""
 
     @abstractmethod
-    def _take_events(self) -> None:
+    def _handle_events(self) -> None:
         """Handle the received frames."""
 
     @abstractmethod
@@ -161,18 +161,18 @@ class Http2Session(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         # Process in slices, so that a flood closes the connection early.
-        for start in range(0, len(data), _PART):
+        for start in range(0, len(data), _READ_BATCH_BYTES):
             if self._closing:
                 return
             try:
-                self._h2.receive_data(data[start : start + _PART])
+                self._h2.receive_data(data[start : start + _READ_BATCH_BYTES])
             except ngh2.NGH2Error as error:
                 # The library has terminated the connection and cannot send anything more.
                 if isinstance(error, ngh2.DenialOfServiceError):
                     self.count_flood()
                 self._end()
                 return
-            self._take_events()
+            self._handle_events()
         if self._h2.want_write:
             self.flush_soon()
 
@@ -180,18 +180,18 @@ class Http2Session(asyncio.Protocol):
         return None
 
     def pause_writing(self) -> None:
-        self._choked = True
+        self._write_paused = True
 
     def resume_writing(self) -> None:
-        self._choked = False
+        self._write_paused = False
         self.flush_soon()
 
     # ---- receiving ----
 
     def _count_window(self, cost: int = 1) -> None:
-        self._windows -= cost
-        if self._windows < 0:
-            self._windows = 0
+        self._window_update_credit -= cost
+        if self._window_update_credit < 0:
+            self._window_update_credit = 0
             self._count_control()
 
     def _count_control(self) -> None:
@@ -199,14 +199,14 @@ class Http2Session(asyncio.Protocol):
             self.count_flood()
             self._terminate()
 
-    def _terminate(self, error: int = CALM) -> None:
+    def _terminate(self, error: int = ENHANCE_YOUR_CALM) -> None:
         """Abort the connection and all streams, because of a flood or another error."""
-        self._explained = True
+        self._close_reason_known = True
         self._h2.terminate_connection(error)
         self._flush()
         self._end()
 
-    def took(self, stream: SessionStream, size: int) -> None:
+    def consume(self, stream: SessionStream, size: int) -> None:
         """Account for bytes that were forwarded.
 
         While the stream is paused the bytes are not acknowledged, so its flow control window
@@ -239,39 +239,39 @@ class Http2Session(asyncio.Protocol):
 
     def flush_soon(self) -> None:
         """Write all pending frames at the end of this event loop iteration."""
-        if not self._flushing and not self._choked and not self._closing:
+        if not self._flushing and not self._write_paused and not self._closing:
             self._flushing = True
-            self.flush_queue.make(self._flush)
+            self.flush_queue.call_before_flush(self._flush)
 
     def _flush(self) -> None:
         self._flushing = False
         h2 = self._h2
-        while not self._closing and not self._choked:
-            data = h2.data_to_send(_AT_ONCE)
+        while not self._closing and not self._write_paused:
+            data = h2.data_to_send(_WRITE_BATCH_BYTES)
             if not data:
                 break
-            self._allow_windows(len(data) // 1_024)
-            if len(data) < _AT_ONCE:
+            self._add_window_update_credit(len(data) // 1_024)
+            if len(data) < _WRITE_BATCH_BYTES:
                 self.transport.post(data)
                 break
             self.transport.write(data)
         if self._closing:
             return
         # Sending may have closed some streams and unblocked others.
-        self._take_events()
-        if not self._blocked and not self._loose:
+        self._handle_events()
+        if not self._blocked and not self._pending_resets:
             return
         for stream in list(self._blocked):
-            if h2.queued_body_size(stream.number) <= _LOW:
+            if h2.queued_body_size(stream.number) <= _LOW_WATER_BYTES:
                 self._blocked.discard(stream)
                 stream.block(False)
-        for number in list(self._loose):
+        for number in list(self._pending_resets):
             if not h2.queued_body_size(number):
                 # The queued data has been sent, so the reset cannot overtake it.
-                self._loose.discard(number)
-                self._let_go(number)
+                self._pending_resets.discard(number)
+                self._reset_finished(number)
 
-    def _let_go(self, number: int) -> None:
+    def _reset_finished(self, number: int) -> None:
         """Reset a stream after this endpoint has finished sending."""
         self._reset(number, NO_ERROR)
 
@@ -279,15 +279,15 @@ class Http2Session(asyncio.Protocol):
         self._h2.reset_stream(number, error)
         self.flush_soon()
 
-    def _allow_windows(self, parts: int) -> None:
-        self._windows = min(self._windows + _WINDOWS * parts, _MAX_WINDOWS)
+    def _add_window_update_credit(self, parts: int) -> None:
+        self._window_update_credit = min(self._window_update_credit + _WINDOW_UPDATES_PER_PART * parts, _MAX_WINDOW_UPDATE_CREDIT)
 
-    def hold_back(self, stream: SessionStream) -> None:
+    def apply_backpressure(self, stream: SessionStream) -> None:
         """Pause a stream's sender if the peer is not reading."""
-        self._allow_windows(1)
+        self._add_window_update_credit(1)
         if stream not in self._blocked:
             queued = self._h2.queued_body_size(stream.number)
-            if queued > _HIGH or (queued > _LOW and self._is_stuck(stream.number, queued)):
+            if queued > _HIGH_WATER_BYTES or (queued > _LOW_WATER_BYTES and self._is_stuck(stream.number, queued)):
                 self._blocked.add(stream)
                 stream.block(True)
 
@@ -299,20 +299,20 @@ class Http2Session(asyncio.Protocol):
         write.
         """
         h2 = self._h2
-        if h2.queued_body_size() <= _HIGH_IN_ALL:
+        if h2.queued_body_size() <= _CONNECTION_HIGH_WATER_BYTES:
             return False
         try:
             window = min(h2.remote_window_size, h2.stream_remote_window_size(number))
         except ngh2.StreamUnavailableError:
             window = 0  # the request headers have not been sent yet
-        return self._choked or queued > window
+        return self._write_paused or queued > window
 
-    def want_no_more(self, stream: SessionStream) -> None:
+    def stop_receiving(self, stream: SessionStream) -> None:
         """Send RST_STREAM with NO_ERROR after the response to stop the request body (RFC
         9113 8.1).
         """
-        if self.has(stream):
-            self._loose.add(stream.number)
+        if self.is_stream_open(stream):
+            self._pending_resets.add(stream.number)
             self.flush_soon()
 
 
@@ -329,13 +329,13 @@ class StreamTransport:
         if not self._ended:
             self._h2.send_data(self._stream.number, data)
             self._session.flush_soon()
-            self._session.hold_back(self._stream)
+            self._session.apply_backpressure(self._stream)
 
     def can_write_eof(self) -> bool:
         return True
 
     def write_eof(self) -> None:
-        if not self._ended and self._session.has(self._stream):
+        if not self._ended and self._session.is_stream_open(self._stream):
             self._ended = True
             self._h2.end_stream(self._stream.number)
             self._session.flush_soon()
@@ -343,14 +343,14 @@ class StreamTransport:
     def close(self) -> None:
         self._closed = True
         self.write_eof()
-        self._session.want_no_more(self._stream)
+        self._session.stop_receiving(self._stream)
 
     def abort(self) -> None:
         self._ended = self._closed = True
         self._stream.reset()
 
     def is_closing(self) -> bool:
-        return self._closed or not self._session.has(self._stream)
+        return self._closed or not self._session.is_stream_open(self._stream)
 
     def pause_reading(self) -> None:
         self._stream.pause_reading()
@@ -361,9 +361,9 @@ class StreamTransport:
 
 Pairs = tuple[tuple[bytes, bytes], ...]
 """Headers as name-value pairs."""
-_FLOODED: Final = (CALM, INTERNAL_ERROR)
+_FLOOD_ERROR_CODES: Final = (ENHANCE_YOUR_CALM, INTERNAL_ERROR)
 """Error codes with which the library closes a connection flooded by empty frames or resets."""
-_NOTICE_SECONDS: Final = 0.5
+_GOAWAY_DELAY_SECONDS: Final = 0.5
 """Delay between the two GOAWAY frames, to allow for requests in flight."""
 _RESET_RATE, _RESET_BURST = 30, 900
 """Rate limit for stream resets. Servers treat a higher rate as an attack and close
@@ -442,16 +442,16 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
         self._streams: dict[int, RequestT] = {}
 
     @abstractmethod
-    def _begin(self, number: int, fields: Pairs, done: bool) -> None:
+    def _begin(self, number: int, headers: Pairs, done: bool) -> None:
         """Process a request head. `done` is true if there is no body."""
 
-    def _await_more(self) -> None:
+    def _on_idle(self) -> None:
         """Wait for the next request after the last open stream has closed."""
 
-    def has(self, stream: SessionStream) -> bool:
+    def is_stream_open(self, stream: SessionStream) -> bool:
         return not self._closing and stream.number in self._streams
 
-    def _lose_streams(self) -> None:
+    def _close_streams(self) -> None:
         """Notify all streams that the connection is closing."""
         streams, self._streams = self._streams, {}
         # Break the reference cycle, so that unsent data is freed without waiting for garbage
@@ -460,19 +460,19 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
         for stream in streams.values():
             stream.lost()
 
-    def _take_events(self) -> None:
+    def _handle_events(self) -> None:
         events = cast("list[Any]", self._h2.events())
         streams = self._streams
         ended = {event.stream_id for event in events if type(event) is StreamClosed}
         for number in ended:
             # Handle closed streams first: nothing can be sent on them, and a request that was reset
             # in the same read is then skipped.
-            self._loose.discard(number)
+            self._pending_resets.discard(number)
             if (stream := streams.pop(number, None)) is not None:
                 self._blocked.discard(stream)
                 stream.lost()
                 if not streams:
-                    self._await_more()
+                    self._on_idle()
         if len(ended) == len(events):
             return  # the common case after a response
         for event in events:
@@ -481,7 +481,7 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
             kind = type(event)
             if kind is RequestReceived:
                 if event.stream_id not in ended:
-                    self._allow_windows(1)
+                    self._add_window_update_credit(1)
                     self._begin(event.stream_id, event.headers, event.end_stream)
             elif kind is DataReceived:
                 stream = streams.get(event.stream_id)
@@ -499,20 +499,20 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
             elif kind is SettingsReceived:
                 self._count_control()
             elif kind is GoAwayReceived:
-                self._explained = True
+                self._close_reason_known = True
             elif kind is ConnectionClosed:
-                if event.error_code in _FLOODED and not self._explained:
+                if event.error_code in _FLOOD_ERROR_CODES and not self._close_reason_known:
                     self.count_flood()
                 self._flush()
                 self._end()
 
     def leave(self) -> None:
         """Send GOAWAY. The connection ends after the open streams (RFC 9113 6.8)."""
-        if not self._leaving and not self._closing:
-            self._leaving = True
+        if not self._draining and not self._closing:
+            self._draining = True
             self._h2.send_shutdown_notice()
             self.flush_soon()
-            self.loop.call_later(_NOTICE_SECONDS, self._refuse_streams)
+            self.loop.call_later(_GOAWAY_DELAY_SECONDS, self._refuse_streams)
 
     def _refuse_streams(self) -> None:
         if not self._closing:
@@ -552,25 +552,25 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         }
         # Size the connection window for all streams, so that a slow receiver delays only its own
         # response.
-        room = streams * window
+        connection_window = streams * window
         super().__init__(
-            ngh2.Role.CLIENT, flush_queue, loop, bounds, settings, room, any_resets=any_resets
+            ngh2.Role.CLIENT, flush_queue, loop, bounds, settings, connection_window, any_resets=any_resets
         )
         self.streams: dict[int, ResponseT] = {}
         self._resets = TokenBucket(_RESET_RATE, _RESET_BURST)
 
     @abstractmethod
-    def _settle(self) -> None:
+    def _apply_settings(self) -> None:
         """Apply the peer's SETTINGS."""
 
     @abstractmethod
-    def _rest(self) -> None:
+    def _on_streams_closed(self) -> None:
         """Called after one or more streams have closed."""
 
-    def ponged(self) -> None:
+    def on_ping_ack(self) -> None:
         """Handle a PING acknowledgment."""
 
-    def has(self, stream: SessionStream) -> bool:
+    def is_stream_open(self, stream: SessionStream) -> bool:
         return not self._closing and stream.number in self.streams
 
     def _remove_streams(self) -> list[ResponseT]:
@@ -581,17 +581,17 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
 
     def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
         """Abort a stream so that the peer stops working on it."""
-        if self.has(stream):
+        if self.is_stream_open(stream):
             self._reset(stream.number, error)
             if self._resets.take(self.loop.time()):
                 # Too many resets: send new requests over another connection.
-                self._leaving = True
+                self._draining = True
 
-    def _let_go(self, number: int) -> None:
+    def _reset_finished(self, number: int) -> None:
         if number in self.streams:
             self.cancel(self.streams[number], NO_ERROR)
 
-    def _take_events(self) -> None:
+    def _handle_events(self) -> None:
         events = cast("list[Any]", self._h2.events())
         streams = self.streams
         ended: dict[int, ResponseT] = {}
@@ -600,7 +600,7 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
                 # Nothing more can be sent on these streams, regardless of their other events.
                 ended[event.stream_id] = streams.pop(event.stream_id)
                 self._blocked.discard(ended[event.stream_id])
-                self._loose.discard(event.stream_id)
+                self._pending_resets.discard(event.stream_id)
         for event in events:
             kind = type(event)
             if kind is DataReceived:
@@ -624,21 +624,21 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
                 self._count_window()
             elif kind is SettingsReceived:
                 self._count_control()
-                self._settle()
+                self._apply_settings()
             elif kind is PingReceived:
                 self._count_window(PING_COST)
             elif kind is GoAwayReceived:
-                self._leaving = True
+                self._draining = True
             elif kind is PingAcknowledged:
-                self.ponged()
+                self.on_ping_ack()
             elif kind is ConnectionClosed:
                 self._end()
-        if self._leaving and not streams:
+        if self._draining and not streams:
             self._end()
         if ended:
-            self._rest()
+            self._on_streams_closed()
 
 
-def _lines(fields: Pairs) -> list[bytes]:
+def _lines(headers: Pairs) -> list[bytes]:
     """Convert trailers to header lines."""
-    return [b"%b: %b" % field for field in fields]
+    return [b"%b: %b" % field for field in headers]

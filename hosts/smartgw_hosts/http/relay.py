@@ -54,10 +54,10 @@ class PipeEnd(asyncio.Protocol):
 def reset(transport: asyncio.Transport) -> None:
     """Close a connection with a TCP reset, so that the peer notices the failure."""
     # An HTTP/2 stream has no socket of its own.
-    connected = None if transport.is_closing() else transport.get_extra_info("socket")
-    if connected is not None:
-        linger_not = struct.pack("ii", 1, 0)
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger_not)
+    sock = None if transport.is_closing() else transport.get_extra_info("socket")
+    if sock is not None:
+        no_linger = struct.pack("ii", 1, 0)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
     transport.abort()
 
 
@@ -77,10 +77,10 @@ def join(
 
     Paused reading stays paused. Write pending data after this call, so that back-pressure works.
     """
-    one = PipeEnd(first, on_first_lost, on_bytes)
-    other = PipeEnd(second, lambda: None, on_bytes)
-    one.peer = other
-    other.peer = one
-    one.ended = first_ended
-    first.set_protocol(one)
-    second.set_protocol(other)
+    first_end = PipeEnd(first, on_first_lost, on_bytes)
+    second_end = PipeEnd(second, lambda: None, on_bytes)
+    first_end.peer = second_end
+    second_end.peer = first_end
+    first_end.ended = first_ended
+    first.set_protocol(first_end)
+    second.set_protocol(second_end)

@@ -7,7 +7,7 @@ import re
 from typing import Final
 
 
-def only(allowed: bytes) -> bytes:
+def allowed_bytes_table(allowed: bytes) -> bytes:
     """Return a `translate` table that leaves input unchanged only if all its bytes are allowed.
 
     Checking this way is three times faster than deleting the allowed bytes.
@@ -17,21 +17,21 @@ def only(allowed: bytes) -> bytes:
 
 # RFC 9110 5.5: a line may contain HTAB, SP, VCHAR and obs-text. CR and LF only separate lines.
 LINE_BYTES: Final = bytes([9, *range(32, 127), *range(128, 256)])
-_TOKEN: Final = only(
+_TOKEN: Final = allowed_bytes_table(
     b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 )
 
 _LETTERS_AND_DIGITS = b"abcdefghijklmnopqrstuvwxyz0123456789"
-_AS_READ = bytes(byte if byte in _LETTERS_AND_DIGITS else 45 for byte in bytes(range(256)).lower())
+_NORMALIZE_TABLE = bytes(byte if byte in _LETTERS_AND_DIGITS else 45 for byte in bytes(range(256)).lower())
 
 
-def name_as_read(name: bytes) -> bytes:
+def normalize_header_name(name: bytes) -> bytes:
     """Normalize a header name to lowercase, with every symbol replaced by `-`.
 
     Apps that receive headers as variables cannot distinguish such names: CGI and WSGI replace `-`
     with `_`, PHP also replaces `.`, and lighttpd replaces all symbols.
     """
-    return name.translate(_AS_READ)
+    return name.translate(_NORMALIZE_TABLE)
 
 
 class MessageRefused(Exception):
@@ -48,7 +48,7 @@ class MessageRefused(Exception):
         self.reason = reason
 
 
-class Bounds:
+class HeadLimits:
     """Limits on a message head: total size, header count, header line size and target size."""
 
     __slots__ = ("field_line", "fields", "head", "target")
@@ -67,16 +67,16 @@ def is_token(text: bytes) -> bool:
     return bool(text) and text.translate(_TOKEN) == text
 
 
-def members(value: bytes, most: int, between: bytes = b",") -> list[bytes]:
+def split_header_list(value: bytes, limit: int, separator: bytes = b",") -> list[bytes]:
     """Return the first `limit` items of a list-valued header, stripped (RFC 9110 5.6.1).
 
     Longer lists are never legitimate, and parsing 16 KiB would take milliseconds.
     """
-    return [member.strip(b" \t") for member in value.split(between, most)[:most]]
+    return [member.strip(b" \t") for member in value.split(separator, limit)[:limit]]
 
 
 _FRAMING: Final = (b"content-length", b"transfer-encoding", b"connection")
-_MOST_SHOWN: Final = 40
+_MAX_DISPLAY_BYTES: Final = 40
 _PLAIN: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_. "
 
 
@@ -87,22 +87,22 @@ def repair_headers(head: bytes) -> bytes | None:
     """
     status, *lines = head.split(b"\r\n")
     fields: list[bytes] = []
-    faults = 0
+    repairs = 0
     for line in lines:
         if line[:1] in (b" ", b"\t") and fields and b":" in fields[-1]:
             fields[-1] += b" " + line.strip(b" \t")
-            faults += 1
+            repairs += 1
         else:
             name, colon, value = line.partition(b":")
             plain = name.rstrip(b" \t")
             if colon and plain != name:
                 line = plain + b":" + value
-                faults += 1
+                repairs += 1
             fields.append(line)
-        name = name_as_read(fields[-1].partition(b":")[0])
-        if faults and name in _FRAMING and fields[-1] not in lines:
+        name = normalize_header_name(fields[-1].partition(b":")[0])
+        if repairs and name in _FRAMING and fields[-1] not in lines:
             return None
-    return b"\r\n".join([status, *fields]) if faults else None
+    return b"\r\n".join([status, *fields]) if repairs else None
 
 
 def describe_bad_header(head: bytes) -> str | None:
@@ -114,26 +114,26 @@ def describe_bad_header(head: bytes) -> str | None:
         if not colon:
             return f"header line {number} has no colon"
         if not is_token(name):
-            return f"the header name {_shown(name)} is not a valid token"
+            return f"the header name {_display_name(name)} is not a valid token"
     return None
 
 
-def _shown(name: bytes) -> str:
+def _display_name(name: bytes) -> str:
     """Sanitize a header name for logs and error pages."""
-    text = bytes(byte if byte in _PLAIN else 63 for byte in name[:_MOST_SHOWN]).decode()
-    return f"'{text}'" if len(name) <= _MOST_SHOWN else f"'{text}...'"
+    text = bytes(byte if byte in _PLAIN else 63 for byte in name[:_MAX_DISPLAY_BYTES]).decode()
+    return f"'{text}'" if len(name) <= _MAX_DISPLAY_BYTES else f"'{text}...'"
 
 
 _VERSION = re.compile(rb"HTTP/[0-9]\.[0-9]\Z")
 METHODS: Final = frozenset((b"GET", b"HEAD", b"POST", b"PUT", b"PATCH", b"DELETE", b"OPTIONS"))
 MAX_METHOD: Final = 64
-_MAX_REMEMBERED = 64
+_MAX_CACHED_LINE_BYTES = 64
 # Search by integer, because `bytes in bytes` makes CPython raise and discard an exception.
 _TAB: Final = 0x09
 _HASH: Final = 0x23
 
 
-def request_line(line: bytes, bounds: Bounds) -> tuple[bytes, bytes, int]:
+def request_line(line: bytes, bounds: HeadLimits) -> tuple[bytes, bytes, int]:
     """Return the method, the target as sent, and the minor version."""
     try:
         method, target, version = line.split(b" ")
@@ -187,9 +187,9 @@ _MAX_STATUS_LINES = 256
 
 def status_line(line: bytes) -> tuple[int, bytes, bool]:
     """Return the status, the phrase with its space, and whether the version is HTTP/1.1."""
-    known = _STATUS_LINES.get(line)
-    if known is not None:
-        return known
+    parsed = _STATUS_LINES.get(line)
+    if parsed is not None:
+        return parsed
     version, code = line[:9], line[9:12]
     if version not in (b"HTTP/1.1 ", b"HTTP/1.0 "):
         raise MessageRefused(502, "the status line does not begin with an HTTP version")
@@ -201,9 +201,9 @@ def status_line(line: bytes) -> tuple[int, bytes, bool]:
     ):
         raise MessageRefused(502, "the status code is not a number from 100 to 599")
     # RFC 9112 4: the space is sent even when no phrase follows.
-    known = int(code), line[12:] or b" ", version == b"HTTP/1.1 "
-    if len(line) <= _MAX_REMEMBERED:
+    parsed = int(code), line[12:] or b" ", version == b"HTTP/1.1 "
+    if len(line) <= _MAX_CACHED_LINE_BYTES:
         if len(_STATUS_LINES) >= _MAX_STATUS_LINES:
             _STATUS_LINES.clear()
-        _STATUS_LINES[line] = known
-    return known
+        _STATUS_LINES[line] = parsed
+    return parsed

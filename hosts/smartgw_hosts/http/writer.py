@@ -15,12 +15,12 @@ JOIN_LIMIT: Final = 16_384
 class FlushQueue:
     """The writers to flush at the end of this event loop iteration."""
 
-    __slots__ = ("_loop", "_making", "_scheduled", "_waiting")
+    __slots__ = ("_loop", "_callbacks", "_scheduled", "_waiting")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._waiting: list[BufferedWriter] = []
-        self._making: list[Callable[[], None]] = []
+        self._callbacks: list[Callable[[], None]] = []
         self._scheduled = False
 
     def add(self, writer: "BufferedWriter") -> None:
@@ -29,31 +29,31 @@ class FlushQueue:
             self._schedule()
         self._waiting.append(writer)
 
-    def make(self, work: Callable[[], None]) -> None:
+    def call_before_flush(self, work: Callable[[], None]) -> None:
         """Call `work` at the end of the iteration, before the flush. It may write more."""
         if not self._scheduled:
             self._schedule()
-        self._making.append(work)
+        self._callbacks.append(work)
 
     def _schedule(self) -> None:
         self._scheduled = True
-        self._loop.call_soon(self._end_turn)
+        self._loop.call_soon(self._on_iteration_end)
 
-    def _end_turn(self) -> None:
+    def _on_iteration_end(self) -> None:
         # Data produced by the callbacks is written in this iteration, without scheduling another.
-        self.end()
+        self.flush_all()
         self._scheduled = False
-        if self._waiting or self._making:
+        if self._waiting or self._callbacks:
             self._schedule()
 
-    def end(self) -> None:
+    def flush_all(self) -> None:
         """Flush all writers now.
 
         Slow callbacks call this first, so that they do not delay pending responses.
         """
-        if self._making:
-            making, self._making = self._making, []
-            for work in making:
+        if self._callbacks:
+            callbacks, self._callbacks = self._callbacks, []
+            for work in callbacks:
                 try:
                     work()
                 except Exception as error:  # affects only this connection
@@ -80,13 +80,13 @@ class BufferedWriter:
     BufferedWriter, as TLS transports do, to write through immediately.
     """
 
-    __slots__ = ("_buffered", "_posted", "_transport", "_turn")
+    __slots__ = ("_buffered", "_posted", "_transport", "_flush_queue")
 
     def __init__(
-        self, transport: asyncio.Transport, turn: FlushQueue, *, buffered: bool = False
+        self, transport: asyncio.Transport, flush_queue: FlushQueue, *, buffered: bool = False
     ) -> None:
         self._transport = transport
-        self._turn = turn
+        self._flush_queue = flush_queue
         self._buffered = buffered
         self._posted = b""
 
@@ -98,7 +98,7 @@ class BufferedWriter:
             self._posted += data
         else:
             self._posted = data
-            self._turn.add(self)
+            self._flush_queue.add(self)
 
     def flush(self) -> None:
         """Write the posted data, unless the connection has closed."""

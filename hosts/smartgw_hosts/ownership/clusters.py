@@ -14,9 +14,9 @@ from functools import partial
 from ipaddress import IPv6Address, ip_address
 from typing import Any, Final
 
-from smartgw_hosts.protocol.addresses import authority_of
+from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
-from smartgw_hosts.protocol.ids import ID_PATTERN, shown
+from smartgw_hosts.protocol.ids import ID_PATTERN, safe_repr
 from smartgw_hosts.protocol.strict_json import parse_object
 
 EPOCH_DIGITS = 16
@@ -31,10 +31,10 @@ def owner(app_id: str, ids: Iterable[str]) -> str:
     ordered = sorted_ids(ids)
     if not ordered:
         raise ValueError("cannot determine an app's owner without any clusters")
-    return ordered[place(app_id, len(ordered))]
+    return ordered[owner_index(app_id, len(ordered))]
 
 
-def place(app_id: str, count: int) -> int:
+def owner_index(app_id: str, count: int) -> int:
     """Return the index of an app's owner among `count` sorted ids.
 
     A change of `count` moves most apps. `smartgw owner --forecast` shows which.
@@ -63,14 +63,14 @@ MAX_CLUSTERS = 256
 MAX_GATEWAYS = 64
 MAX_KEYS = 2
 """The current key plus, during a rotation, the next or previous key."""
-_OWNERS_KEPT = 65_536
+_MAX_CACHED_OWNERS = 65_536
 
 _ID = re.compile(ID_PATTERN)
 _AGE = re.compile(r"[0-9]{1,9}")
 _URL = re.compile(r"(https?)://(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9.-]{1,253})(?::([0-9]{1,5}))?/?")
 _PORTS = {"http": 80, "https": 443}
-_LIST_MEMBERS = ("epoch", "affinity", "failover", "clusters")
-_MEMBERS = ("id", "gateways", "keys", "state")
+_LIST_FIELDS = ("epoch", "affinity", "failover", "clusters")
+_CLUSTER_FIELDS = ("id", "gateways", "keys", "state")
 
 
 class ClusterState(StrEnum):
@@ -81,7 +81,7 @@ class ClusterState(StrEnum):
     GONE = "gone"
 
 
-class ClusterListFault(StrEnum):
+class ClusterListReason(StrEnum):
     """The reason why a cluster list was rejected."""
 
     TOO_LARGE = "too_large"
@@ -95,12 +95,12 @@ class ClusterListFault(StrEnum):
 class ListRefused(ValueError):
     """The cluster list is invalid. The message gives the location of the error and the fix."""
 
-    def __init__(self, fault: ClusterListFault, text: str) -> None:
+    def __init__(self, reason: ClusterListReason, text: str) -> None:
         super().__init__(text)
-        self.fault = fault
+        self.reason = reason
 
 
-_malformed = partial(ListRefused, ClusterListFault.MALFORMED)
+_malformed = partial(ListRefused, ClusterListReason.MALFORMED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class Gateway:
     port: int
 
     @property
-    def by_address(self) -> bool:
+    def is_ip_address(self) -> bool:
         """Whether `host` is an IP address."""
         return ":" in self.host or _is_number(self.host.rpartition(".")[2])
 
@@ -128,7 +128,7 @@ class Cluster:
     plain: bool
 
     @property
-    def counts(self) -> bool:
+    def can_own_apps(self) -> bool:
         """Whether the cluster can own apps, which requires it to be active or draining."""
         return self.state is not ClusterState.GONE
 
@@ -151,7 +151,7 @@ class ClusterList:
     _owners: dict[str, str] = field(init=False, compare=False, repr=False, default_factory=dict)
 
     def __post_init__(self) -> None:
-        voters = sorted_ids(cluster.id for cluster in self.clusters if cluster.counts)
+        voters = sorted_ids(cluster.id for cluster in self.clusters if cluster.can_own_apps)
         object.__setattr__(self, "voters", voters)
         object.__setattr__(self, "epoch", epoch(voters))
         object.__setattr__(self, "_by_id", {cluster.id: cluster for cluster in self.clusters})
@@ -162,13 +162,13 @@ class ClusterList:
 
     def owner(self, app_id: str) -> str | None:
         """Return the id of the app's owner (4.1), or None if no cluster is active."""
-        found = self._owners.get(app_id)
-        if found is None and self.voters:
-            found = self.voters[place(app_id, len(self.voters))]
-            if len(self._owners) >= _OWNERS_KEPT:
+        result = self._owners.get(app_id)
+        if result is None and self.voters:
+            result = self.voters[owner_index(app_id, len(self.voters))]
+            if len(self._owners) >= _MAX_CACHED_OWNERS:
                 self._owners.clear()
-            self._owners[app_id] = found
-        return found
+            self._owners[app_id] = result
+        return result
 
     def as_json(self) -> dict[str, Any]:
         """Return the list in the form of `GET /api/v3/discovery/clusters`, which `parse` reads."""
@@ -192,17 +192,17 @@ class ClusterList:
         return json.dumps(self.as_json(), separators=(",", ":")).encode("ascii")
 
 
-def age_of(field: str | None) -> float:
+def parse_age(header: str | None) -> float:
     """Return a list's age from the Age header of its response (RFC 9111 5.1).
 
     The age is 0 if the header is missing, and infinite if it is invalid.
     """
-    if field is None:
+    if header is None:
         return 0.0
-    return float(field) if _AGE.fullmatch(field) else math.inf
+    return float(header) if _AGE.fullmatch(header) else math.inf
 
 
-def parse(text: bytes, *, by_hand: bool = False) -> ClusterList:
+def parse(text: bytes, *, strict: bool = False) -> ClusterList:
     """Parse a cluster list. Any error rejects the entire list.
 
     `affinity` and `failover` default to true. `epoch` is checked if present. With `strict`, unknown
@@ -213,81 +213,81 @@ def parse(text: bytes, *, by_hand: bool = False) -> ClusterList:
     """
     if len(text) > MAX_BYTES:
         raise ListRefused(
-            ClusterListFault.TOO_LARGE, f"the list is {len(text)} bytes; the maximum is {MAX_BYTES}"
+            ClusterListReason.TOO_LARGE, f"the list is {len(text)} bytes; the maximum is {MAX_BYTES}"
         )
     if not text.isascii():
         raise ListRefused(
-            ClusterListFault.NOT_ASCII,
+            ClusterListReason.NOT_ASCII,
             "the list contains non-ASCII characters; ids, URLs and keys must be ASCII",
         )
     try:
         document = parse_object(text)
     except ValueError as error:
-        raise ListRefused(ClusterListFault.NOT_JSON, str(error)) from None
-    if by_hand:
-        _only_known("", document, _LIST_MEMBERS)
+        raise ListRefused(ClusterListReason.NOT_JSON, str(error)) from None
+    if strict:
+        _reject_unknown_fields("", document, _LIST_FIELDS)
     entries = document.get("clusters")
     if not isinstance(entries, list):
         raise _malformed("clusters: must be a list of objects, which may be empty")
     if len(entries) > MAX_CLUSTERS:
         raise ListRefused(
-            ClusterListFault.TOO_LARGE,
+            ClusterListReason.TOO_LARGE,
             f"the list has {len(entries)} clusters; the maximum is {MAX_CLUSTERS}",
         )
-    clusters = [_cluster(f"clusters[{n}]", entry, by_hand) for n, entry in enumerate(entries)]
+    clusters = [_cluster(f"clusters[{n}]", entry, strict) for n, entry in enumerate(entries)]
     _refuse_duplicates(clusters)
-    found = ClusterList(
+    result = ClusterList(
         tuple(sorted(clusters, key=lambda cluster: cluster.id)),
-        _switch(document, "affinity"),
-        _switch(document, "failover"),
+        _boolean(document, "affinity"),
+        _boolean(document, "failover"),
     )
-    if document.get("epoch", found.epoch) != found.epoch:
+    if document.get("epoch", result.epoch) != result.epoch:
         raise ListRefused(
-            ClusterListFault.WRONG_EPOCH,
-            f"epoch: must be {found.epoch} for these clusters, or be left out",
+            ClusterListReason.WRONG_EPOCH,
+            f"epoch: must be {result.epoch} for these clusters, or be left out",
         )
-    if (size := len(found.text())) > MAX_BYTES:
+    if (size := len(result.text())) > MAX_BYTES:
         # Serializing adds default values, and the result must still be accepted by other readers.
         raise ListRefused(
-            ClusterListFault.TOO_LARGE,
+            ClusterListReason.TOO_LARGE,
             f"the list is {size} bytes when serialized; the maximum is {MAX_BYTES}",
         )
-    return found
+    return result
 
 
-def _cluster(where: str, entry: object, by_hand: bool) -> Cluster:
+def _cluster(location: str, entry: object, strict: bool) -> Cluster:
     if not isinstance(entry, dict):
-        raise _malformed(f"{where}: must be an object with {', '.join(_MEMBERS)}")
-    if by_hand:
-        _only_known(f"{where}.", entry, _MEMBERS)
+        raise _malformed(f"{location}: must be an object with {', '.join(_CLUSTER_FIELDS)}")
+    if strict:
+        _reject_unknown_fields(f"{location}.", entry, _CLUSTER_FIELDS)
     cluster_id = entry.get("id")
     if not isinstance(cluster_id, str) or not _ID.fullmatch(cluster_id):
-        raise _malformed(f"{where}.id: must match {ID_PATTERN}")
-    where = f"{where} ({cluster_id})"
+        raise _malformed(f"{location}.id: must match {ID_PATTERN}")
+    location = f"{location} ({cluster_id})"
     try:
         state = ClusterState(str(entry.get("state")))
     except ValueError:
-        raise _malformed(f"{where}.state: must be {', '.join(ClusterState)}") from None
+        raise _malformed(f"{location}.state: must be {', '.join(ClusterState)}") from None
     # A cluster in the `gone` state is listed for information only.
-    least = 0 if state is ClusterState.GONE else 1
+    min_count = 0 if state is ClusterState.GONE else 1
     gateways = tuple(
-        _gateway(f"{where}.gateways", url)
-        for url in _texts(f"{where}.gateways", entry.get("gateways"), least, MAX_GATEWAYS)
+        _gateway(f"{location}.gateways", url)
+        for url in _string_list(f"{location}.gateways", entry.get("gateways"), min_count, MAX_GATEWAYS)
     )
     plain = [gateway.url.startswith("http:") for gateway in gateways]
     if len(set(plain)) > 1:
-        raise _malformed(f"{where}.gateways: cannot mix http and https in one cluster")
+        raise _malformed(f"{location}.gateways: cannot mix http and https in one cluster")
     keys = tuple(
-        _key(f"{where}.keys", text)
-        for text in _texts(f"{where}.keys", entry.get("keys"), least, MAX_KEYS)
+        _key(f"{location}.keys", text)
+        for text in _string_list(f"{location}.keys", entry.get("keys"), min_count, MAX_KEYS)
     )
     return Cluster(cluster_id, gateways, keys, state, any(plain))
 
 
-def _gateway(where: str, url: str) -> Gateway:
+def _gateway(location: str, url: str) -> Gateway:
     match = _URL.fullmatch(url)
     if match is None:
-        raise _malformed(f"{where}: {shown(url)} is not https://host:port or http://host:port")
+        raise _malformed(f"{location}: {safe_repr(url)} is not https://host:port or http://host:port")
     scheme, host = match[1], match[2].lower()
     port = int(match[3]) if match[3] else _PORTS[scheme]
     try:
@@ -300,10 +300,10 @@ def _gateway(where: str, url: str) -> Gateway:
         elif not all(0 < len(label) < 64 and label.strip("-") == label for label in _labels(host)):
             raise ValueError
     except ValueError:
-        raise _malformed(f"{where}: {shown(url)} has an invalid host") from None
+        raise _malformed(f"{location}: {safe_repr(url)} has an invalid host") from None
     if not 0 < port < 65_536:
-        raise _malformed(f"{where}: {shown(url)} has an invalid port; use 1 to 65535")
-    return Gateway(f"{scheme}://{authority_of(host, port)}", host, port)
+        raise _malformed(f"{location}: {safe_repr(url)} has an invalid port; use 1 to 65535")
+    return Gateway(f"{scheme}://{format_authority(host, port)}", host, port)
 
 
 def _labels(host: str) -> list[str]:
@@ -314,24 +314,24 @@ def _is_number(label: str) -> bool:
     return label.isdigit() or re.fullmatch("0x[0-9a-f]*", label) is not None
 
 
-def _key(where: str, text: str) -> PublicKey:
+def _key(location: str, text: str) -> PublicKey:
     try:
         return PublicKey.parse(text)
     except KeyRefused as error:
         raise _malformed(
-            f"{where}: {error}; copy it as `smartgw keypairs create` printed it"
+            f"{location}: {error}; copy it as `smartgw keypairs create` printed it"
         ) from None
 
 
-def _texts(where: str, value: object, least: int, most: int) -> list[str]:
-    if isinstance(value, list) and least <= len(value) <= most:
+def _string_list(location: str, value: object, min_count: int, max_count: int) -> list[str]:
+    if isinstance(value, list) and min_count <= len(value) <= max_count:
         texts = [text for text in value if isinstance(text, str)]
         if len(texts) == len(value):
             return texts
-    raise _malformed(f"{where}: must be a list of {least} to {most} strings")
+    raise _malformed(f"{location}: must be a list of {min_count} to {max_count} strings")
 
 
-def _switch(document: Mapping[str, object], name: str) -> bool:
+def _boolean(document: Mapping[str, object], name: str) -> bool:
     value = document.get(name, True)
     if not isinstance(value, bool):
         raise _malformed(f"{name}: must be true or false")
@@ -342,20 +342,20 @@ def _refuse_duplicates(clusters: Iterable[Cluster]) -> None:
     """Refuse an id, address or key that occurs twice."""
     seen: dict[object, str] = {}
     for cluster in clusters:
-        for what in (
+        for item in (
             ("the id", cluster.id),
             *(("the gateway", f"{gateway.host}:{gateway.port}") for gateway in cluster.gateways),
             *(("the key", key.text) for key in cluster.keys),
         ):
-            if what in seen:
-                text = f"{what[0]} {what[1]} appears twice: in {seen[what]} and {cluster.id}"
-                raise ListRefused(ClusterListFault.DUPLICATE, text)
-            seen[what] = cluster.id
+            if item in seen:
+                text = f"{item[0]} {item[1]} appears twice: in {seen[item]} and {cluster.id}"
+                raise ListRefused(ClusterListReason.DUPLICATE, text)
+            seen[item] = cluster.id
 
 
-def _only_known(where: str, entry: Mapping[str, object], known: tuple[str, ...]) -> None:
+def _reject_unknown_fields(location: str, entry: Mapping[str, object], known: tuple[str, ...]) -> None:
     for name in entry:
         if name not in known:
             raise _malformed(
-                f"{where}{shown(name)}: unknown field; valid fields are {', '.join(known)}"
+                f"{location}{safe_repr(name)}: unknown field; valid fields are {', '.join(known)}"
             )

@@ -12,11 +12,11 @@ from typing import Final
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import (
     CHUNKED,
-    NOTED,
+    CAPTURED,
     PASS,
     UNTIL_CLOSE,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     ResponseHead,
     parse_response,
@@ -26,7 +26,7 @@ from smartgw_hosts.ownership.clusters import (
     PATH,
     ClusterList,
     ListRefused,
-    age_of,
+    parse_age,
     parse,
 )
 from smartgw_hosts.protocol.addresses import Address
@@ -37,16 +37,16 @@ TIMEOUT: Final = 2.0
 """Timeout for the entire request, including DNS resolution and connecting."""
 
 _REASON: Final = re.compile(r"[a-z_]{1,40}")
-_AGE: Final = NOTED
+_AGE: Final = CAPTURED
 _BOUNDS: Final = Bounds(head=16_384)
-_NAMES: Final = FieldNames(lambda name: _AGE if name == b"age" else PASS)
+_NAMES: Final = HeaderClassifier(lambda name: _AGE if name == b"age" else PASS)
 
 
-class NoList(Exception):
+class ClusterListUnavailable(Exception):
     """The gateway did not return a usable response."""
 
 
-class Without(Enum):
+class NoListReason(Enum):
     """The reason why a working gateway has no cluster list."""
 
     ALONE = auto()
@@ -56,7 +56,7 @@ class Without(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class FetchedList:
     """A cluster list and the seconds since its origin confirmed it."""
 
     clusters: ClusterList
@@ -71,32 +71,32 @@ class ClustersSource:
         self._address = address
         self._tls = tls
         self._resolver = CachingResolver()
-        self._read: tuple[bytes, ClusterList] | None = None
+        self._cached: tuple[bytes, ClusterList] | None = None
 
-    async def ask(self) -> Listed | Without:
+    async def fetch(self) -> FetchedList | NoListReason:
         """Request the cluster list once. Raises ClusterListUnavailable on failure."""
         try:
             async with asyncio.timeout(TIMEOUT):
                 head, body = await self._get()
         except TimeoutError:
-            raise NoList(f"no complete response within {TIMEOUT:g} s") from None
+            raise ClusterListUnavailable(f"no complete response within {TIMEOUT:g} s") from None
         except ConnectionRefusedError:
-            raise NoList("connection refused") from None
+            raise ClusterListUnavailable("connection refused") from None
         except (OSError, EOFError, asyncio.LimitOverrunError) as error:
-            said = error.strerror if isinstance(error, OSError) else None
-            raise NoList(ascii(said or str(error) or "the connection ended")[1:-1]) from None
-        except MessageRefused as refused:
-            raise NoList(f"invalid response: {refused.reason}") from None
+            detail = error.strerror if isinstance(error, OSError) else None
+            raise ClusterListUnavailable(ascii(detail or str(error) or "the connection ended")[1:-1]) from None
+        except MessageRefused as rejection:
+            raise ClusterListUnavailable(f"invalid response: {rejection.reason}") from None
         if head.status != 200:
-            return _without(head.status, body)
-        if self._read is None or self._read[0] != body:
+            return _no_list_reason(head.status, body)
+        if self._cached is None or self._cached[0] != body:
             try:
                 # Parse in a thread, because a long list would block the app's event loop.
-                self._read = body, await asyncio.to_thread(parse, body)
-            except ListRefused as refused:
-                raise NoList(f"invalid cluster list: {refused}") from None
-        age = head.noted.get(_AGE)
-        return Listed(self._read[1], age_of(None if age is None else age.decode("latin-1")))
+                self._cached = body, await asyncio.to_thread(parse, body)
+            except ListRefused as rejection:
+                raise ClusterListUnavailable(f"invalid cluster list: {rejection}") from None
+        age = head.captured.get(_AGE)
+        return FetchedList(self._cached[1], parse_age(None if age is None else age.decode("latin-1")))
 
     async def _get(self) -> tuple[ResponseHead, bytes]:
         address = self._address
@@ -116,12 +116,12 @@ class ClustersSource:
             )
             raw = await reader.readuntil(b"\r\n\r\n")
             head = parse_response(raw[:-4], _NAMES, _BOUNDS, b"GET")
-            return head, await _body(reader, head.length)
+            return head, await _read_body(reader, head.length)
         finally:
             writer.transport.abort()
 
 
-async def _body(reader: asyncio.StreamReader, length: int) -> bytes:
+async def _read_body(reader: asyncio.StreamReader, length: int) -> bytes:
     if length > MAX_BYTES:
         raise MessageRefused(502, f"more than {MAX_BYTES} bytes")
     if length >= 0:
@@ -140,7 +140,7 @@ async def _body(reader: asyncio.StreamReader, length: int) -> bytes:
     return bytes(body)
 
 
-def _without(status: int, body: bytes) -> Without:
+def _no_list_reason(status: int, body: bytes) -> NoListReason:
     """Return why the gateway has no list. Raises ClusterListUnavailable for any other response."""
     try:
         error = parse_object(body).get("error")
@@ -148,10 +148,10 @@ def _without(status: int, body: bytes) -> Without:
         error = None
     reason = error.get("reason") if isinstance(error, dict) else None
     if (status, reason) == (404, "no_directory"):
-        return Without.ALONE
+        return NoListReason.ALONE
     if (status, reason) == (503, "directory_unknown"):
-        return Without.UNKNOWN
-    said = f", {reason}" if isinstance(reason, str) and _REASON.fullmatch(reason) else ""
-    raise NoList(
-        f"unexpected status {status}{said}; use the gateway's internal listener or its own hostname"
+        return NoListReason.UNKNOWN
+    detail = f", {reason}" if isinstance(reason, str) and _REASON.fullmatch(reason) else ""
+    raise ClusterListUnavailable(
+        f"unexpected status {status}{detail}; use the gateway's internal listener or its own hostname"
     )

@@ -12,7 +12,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import NamedTuple
 
-ADDRESS_CHARACTERS = 300
+MAX_ADDRESS_CHARACTERS = 300
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
@@ -26,7 +26,7 @@ _FORBIDDEN = (
     (re.compile(r"#"), "has a fragment"),
     (re.compile(r"\\"), "has a backslash"),
 )
-_SHAPE = re.compile(
+_ADDRESS_PATTERN = re.compile(
     r"(?P<scheme>https?)://"
     r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9_-]+(?:\.[a-z0-9_-]+)*))"
     r"(?::(?P<port>[1-9][0-9]{0,4}))?/?"
@@ -73,13 +73,13 @@ class Address:
 
         The port is always present.
         """
-        return authority_of(self.host, self.port)
+        return format_authority(self.host, self.port)
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.authority}"
 
 
-def authority_of(host: str, port: int) -> str:
+def format_authority(host: str, port: int) -> str:
     """Return `host:port`, with brackets for IPv6."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -95,12 +95,12 @@ def parse_address(text: str) -> Address:
 @lru_cache(maxsize=65_536)
 def _parse(text: str) -> Address:
     """Parse an address. The result is cached, because every heartbeat has the host's address."""
-    if len(text) > ADDRESS_CHARACTERS:
-        raise AddressRefused(f"is longer than {ADDRESS_CHARACTERS} characters")
-    for pattern, fault in _FORBIDDEN:
+    if len(text) > MAX_ADDRESS_CHARACTERS:
+        raise AddressRefused(f"is longer than {MAX_ADDRESS_CHARACTERS} characters")
+    for pattern, reason in _FORBIDDEN:
         if pattern.search(text):
-            raise AddressRefused(fault)
-    match = _SHAPE.fullmatch(text.lower())
+            raise AddressRefused(reason)
+    match = _ADDRESS_PATTERN.fullmatch(text.lower())
     if match is None:
         raise AddressRefused("must be http://host:port or https://host:port and nothing else")
     scheme = match["scheme"]
@@ -129,7 +129,7 @@ def endpoints(
     refusals: dict[str, None] = {}
     literal = address.ip
     for ip in resolved if literal is None else (literal,):
-        refusal = permitted(ip, address.port, networks, own)
+        refusal = check_host_ip(ip, address.port, networks, own)
         if refusal is None:
             chosen[Endpoint(str(ip_address(ip)), address.port)] = None
         else:
@@ -141,7 +141,7 @@ def endpoints(
     return tuple(chosen)
 
 
-def permitted(
+def check_host_ip(
     ip: str,
     port: int,
     networks: Sequence[IPv4Network | IPv6Network],
@@ -165,15 +165,15 @@ def permitted(
         return f"{ip[:64]!a} is not an IP address"
     if isinstance(dialed, IPv6Address) and dialed.scope_id is not None:
         return f"{dialed} has a zone"
-    for face in (dialed, *_embedded(dialed)):
-        fault = _fault(face, port, networks, own)
-        if fault is not None:
-            stands_for = "" if face == dialed else f" stands for {face}, which"
-            return f"{dialed}{stands_for} {fault}"
+    for candidate in (dialed, *_embedded(dialed)):
+        reason = _rejection_reason(candidate, port, networks, own)
+        if reason is not None:
+            stands_for = "" if candidate == dialed else f" stands for {candidate}, which"
+            return f"{dialed}{stands_for} {reason}"
     return None
 
 
-def public(ip: str, networks: Sequence[IPv4Network | IPv6Network] = ()) -> str | None:
+def check_public_ip(ip: str, networks: Sequence[IPv4Network | IPv6Network] = ()) -> str | None:
     """Return None if an address from a tenant's DNS may be dialed, otherwise the reason.
 
     Public unicast addresses and addresses in `networks` are allowed. IPv6 addresses that embed an
@@ -192,7 +192,7 @@ def public(ip: str, networks: Sequence[IPv4Network | IPv6Network] = ()) -> str |
     return None
 
 
-def outside(
+def check_external_ip(
     ip: str,
     port: int,
     networks: Sequence[IPv4Network | IPv6Network],
@@ -204,17 +204,17 @@ def outside(
     This allows everything that `check_host_ip` allows, plus public addresses. If `allowed` is not
     empty, public addresses must be in one of those networks.
     """
-    if permitted(ip, port, networks, own) is None:
+    if check_host_ip(ip, port, networks, own) is None:
         return None
-    fault = public(ip)
-    if fault is None and (ip_address(ip), port) in _parsed(own):
-        fault = f"{ip} port {port} is one of the gateway's own listeners"
-    if fault is None and allowed and not any(ip_address(ip) in network for network in allowed):
-        fault = f"{ip} is not inside external_networks"
-    return fault
+    reason = check_public_ip(ip)
+    if reason is None and (ip_address(ip), port) in _parse_listeners(own):
+        reason = f"{ip} port {port} is one of the gateway's own listeners"
+    if reason is None and allowed and not any(ip_address(ip) in network for network in allowed):
+        reason = f"{ip} is not inside external_networks"
+    return reason
 
 
-def _fault(
+def _rejection_reason(
     ip: IPv4Address | IPv6Address,
     port: int,
     networks: Sequence[IPv4Network | IPv6Network],
@@ -226,9 +226,9 @@ def _fault(
         return "is unspecified, which connects to this machine"
     if ip == _BROADCAST:
         return "is broadcast"
-    listeners = _parsed(own)
+    listeners = _parse_listeners(own)
     if (ip, port) in listeners or (
-        ip.is_loopback and not listeners.isdisjoint({(every, port) for every in _UNSPECIFIED})
+        ip.is_loopback and not listeners.isdisjoint({(wildcard, port) for wildcard in _UNSPECIFIED})
     ):
         return f"port {port} is one of the gateway's own listeners"
     if not any(ip in network for network in networks):
@@ -269,7 +269,7 @@ _UNSPECIFIED = (IPv4Address("0.0.0.0"), IPv6Address("::"))
 
 
 @lru_cache(maxsize=64)
-def _parsed(
+def _parse_listeners(
     own: frozenset[tuple[str, int]],
 ) -> frozenset[tuple[IPv4Address | IPv6Address, int]]:
     """Parse the addresses for comparison, because an IPv6 address has many spellings."""
@@ -280,9 +280,9 @@ def _embedded(ip: IPv4Address | IPv6Address) -> list[IPv4Address]:
     """Return the IPv4 addresses that an IPv6 address may embed."""
     if isinstance(ip, IPv4Address):
         return []
-    for network, read in _EMBEDDINGS:
+    for network, extract in _EMBEDDINGS:
         if ip in network:
-            return [IPv4Address(number & 0xFFFF_FFFF) for number in read(int(ip))]
+            return [IPv4Address(number & 0xFFFF_FFFF) for number in extract(int(ip))]
     return []
 
 
@@ -293,13 +293,13 @@ def _local_nat64(ip: int) -> list[int]:
     only means that the length was wrong.
     """
     high = ip >> 64
-    readings = [
+    candidates = [
         ip,  # /96
         ip >> 24,  # /64: bits 72 to 103
         (high & 0xFF) << 24 | (ip >> 32 & 0xFF_FFFF),  # /56: bits 56 to 63, 72 to 95
         (high & 0xFFFF) << 16 | (ip >> 40 & 0xFFFF),  # /48: bits 48 to 63, 72 to 87
     ]
-    return [reading for reading in readings if reading >> 24 & 0xFF] or [0]
+    return [candidate for candidate in candidates if candidate >> 24 & 0xFF] or [0]
 
 
 _EMBEDDINGS: tuple[tuple[IPv6Network, Callable[[int], list[int]]], ...] = (

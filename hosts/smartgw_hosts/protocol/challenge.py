@@ -17,22 +17,22 @@ from smartgw_hosts.protocol.strict_json import parse_object
 PATH = b"/.well-known/smartgw/challenge"
 CONTEXT = b"smartgw/challenge/v1"
 NONCE_BYTES = 32
-BODY_BYTES = 4096
+MAX_CHALLENGE_BYTES = 4096
 """Maximum body size of a challenge or its response."""
 
-SKEW_MS = 30_000
+MAX_SKEW_MS = 30_000
 """Maximum clock difference between the gateway and the host."""
-_ELSEWHERE = "this host does not announce that address"
-_STALE = f"issued more than {SKEW_MS // 1000} s from this host's clock"
+_WRONG_ADDRESS = "this host does not announce that address"
+_STALE = f"issued more than {MAX_SKEW_MS // 1000} s from this host's clock"
 
-NONCES_SECONDS = 60.0
-NONCES = 16_384
+NONCE_TTL_SECONDS = 60.0
+MAX_NONCES = 16_384
 """A nonce is remembered for as long as its issue time is acceptable, so that it is used only once.
 Beyond this limit the oldest are evicted, which is safe: a replay only yields the same signature
 again, and the gateway never accepts a nonce twice.
 """
 
-_DECLINES = frozenset((400, 403, 405, 409))
+_DECLINE_STATUSES = frozenset((400, 403, 405, 409))
 
 
 class Proof(StrEnum):
@@ -128,12 +128,12 @@ def request(challenge: Challenge) -> bytes:
     ) % (PATH, authority, len(body), body)
 
 
-def judge(challenge: Challenge, status: int, body: bytes) -> Verdict:
+def verify_response(challenge: Challenge, status: int, body: bytes) -> Verdict:
     """Verify a host's response to a challenge. Never raises."""
     if status != 200:
-        return _not_signed(status, body)
-    if len(body) > BODY_BYTES:
-        return Verdict(Proof.BAD_ANSWER, f"the response is larger than {BODY_BYTES} bytes")
+        return _unsigned_verdict(status, body)
+    if len(body) > MAX_CHALLENGE_BYTES:
+        return Verdict(Proof.BAD_ANSWER, f"the response is larger than {MAX_CHALLENGE_BYTES} bytes")
     try:
         answer = parse_object(body)
         if answer.get("host") != challenge.host_id:
@@ -151,14 +151,14 @@ def refused_as_stale(verdict: Verdict) -> bool:
     return verdict.reason is Proof.REFUSED and verdict.detail.endswith(_STALE)
 
 
-def refused_as_elsewhere(verdict: Verdict) -> bool:
+def refused_as_wrong_address(verdict: Verdict) -> bool:
     """Return whether the host refused because it now announces another address."""
-    return verdict.reason is Proof.REFUSED and verdict.detail.endswith(_ELSEWHERE)
+    return verdict.reason is Proof.REFUSED and verdict.detail.endswith(_WRONG_ADDRESS)
 
 
-def _not_signed(status: int, body: bytes) -> Verdict:
+def _unsigned_verdict(status: int, body: bytes) -> Verdict:
     """Return the verdict for an unsigned response: a host's refusal or an unexpected status."""
-    if status in _DECLINES and len(body) <= BODY_BYTES:
+    if status in _DECLINE_STATUSES and len(body) <= MAX_CHALLENGE_BYTES:
         try:
             error = _string(parse_object(body), "error")
         except ValueError:
@@ -214,7 +214,7 @@ class ChallengeResponder:
         self,
         method: bytes,
         raw_target: bytes,
-        fields: Iterable[tuple[bytes, bytes]],
+        headers: Iterable[tuple[bytes, bytes]],
         body: bytes,
         now: float,
         now_ms: int,
@@ -232,9 +232,9 @@ class ChallengeResponder:
             now_ms: Unix time in milliseconds.
         """
         try:
-            _check_request(method, raw_target, fields, body)
-            challenge = _read(body)
-            self._check_own(challenge)
+            _check_request(method, raw_target, headers, body)
+            challenge = _parse_challenge(body)
+            self._check_recipient(challenge)
             self._check_fresh(challenge, now, now_ms)
         except _Declined as declined:
             if declined.status == 403:
@@ -246,7 +246,7 @@ class ChallengeResponder:
         answer = {"host": self._host_id, "signature": encode64(signature)}
         return 200, json.dumps(answer).encode()
 
-    def _check_own(self, challenge: Challenge) -> None:
+    def _check_recipient(self, challenge: Challenge) -> None:
         """Reject a challenge for another host or address, which an attacker may have relayed."""
         if challenge.host_id != self._host_id:
             raise _Declined(403, "the challenge is for a different host")
@@ -256,18 +256,18 @@ class ChallengeResponder:
             raise _Declined(403, "this host has a different key")
         announced = {parse_address(address) for address in self._addresses()}
         if parse_address(challenge.address) not in announced:
-            raise _Declined(403, _ELSEWHERE)
+            raise _Declined(403, _WRONG_ADDRESS)
 
     def _check_fresh(self, challenge: Challenge, now: float, now_ms: int) -> None:
         """Refuse an old or repeated challenge.
 
         This is the last check, so that only valid challenges use memory for their nonce.
         """
-        if abs(challenge.issued_ms - now_ms) > SKEW_MS:
+        if abs(challenge.issued_ms - now_ms) > MAX_SKEW_MS:
             self._on_skew(challenge.gateway_id, (challenge.issued_ms - now_ms) / 1000)
             raise _Declined(403, _STALE)
         while self._nonces and (
-            len(self._nonces) >= NONCES or next(iter(self._nonces.values())) <= now - NONCES_SECONDS
+            len(self._nonces) >= MAX_NONCES or next(iter(self._nonces.values())) <= now - NONCE_TTL_SECONDS
         ):
             self._nonces.popitem(last=False)
         if challenge.nonce in self._nonces:
@@ -276,33 +276,33 @@ class ChallengeResponder:
 
 
 def _check_request(
-    method: bytes, raw_target: bytes, fields: Iterable[tuple[bytes, bytes]], body: bytes
+    method: bytes, raw_target: bytes, headers: Iterable[tuple[bytes, bytes]], body: bytes
 ) -> None:
     if raw_target != PATH:
         raise _Declined(400, f"the raw target must be exactly {PATH.decode()}")
     if method != b"POST":
         raise _Declined(405, "the method must be POST")
-    for name, _ in fields:
+    for name, _ in headers:
         # Strip characters that some parsers ignore or treat as equivalent.
         if name.translate(None, b"-_ \t").lower() in (b"via", b"forwarded"):
             raise _Declined(403, "came through a proxy")
-    if len(body) > BODY_BYTES:
-        raise _Declined(400, f"the body must not exceed {BODY_BYTES} bytes")
+    if len(body) > MAX_CHALLENGE_BYTES:
+        raise _Declined(400, f"the body must not exceed {MAX_CHALLENGE_BYTES} bytes")
 
 
-def _read(body: bytes) -> Challenge:
+def _parse_challenge(body: bytes) -> Challenge:
     try:
-        members = parse_object(body)
-        issued = members.get("issued")
+        document = parse_object(body)
+        issued = document.get("issued")
         if type(issued) is not int:
             raise ValueError("issued: must be an integer")
         return Challenge(
-            nonce=decode64(_string(members, "nonce")),
-            gateway_id=_string(members, "gateway"),
-            cluster_id=_string(members, "cluster"),
-            host_id=_string(members, "host"),
-            address=_string(members, "address"),
-            key=PublicKey.parse(_string(members, "key")),
+            nonce=decode64(_string(document, "nonce")),
+            gateway_id=_string(document, "gateway"),
+            cluster_id=_string(document, "cluster"),
+            host_id=_string(document, "host"),
+            address=_string(document, "address"),
+            key=PublicKey.parse(_string(document, "key")),
             issued_ms=issued,
         )
     except AddressRefused as error:
@@ -311,8 +311,8 @@ def _read(body: bytes) -> Challenge:
         raise _Declined(400, f"challenge: {error}") from None
 
 
-def _string(members: dict[str, object], name: str) -> str:
-    value = members.get(name)
+def _string(document: dict[str, object], name: str) -> str:
+    value = document.get(name)
     if not isinstance(value, str):
         raise ValueError(f"{name}: must be a string")
     return value

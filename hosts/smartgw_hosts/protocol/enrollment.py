@@ -10,11 +10,11 @@ from functools import lru_cache
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 
-MAX_LOOSE = 16
+MAX_MULTI_WILDCARD_PATTERNS = 16
 """Maximum patterns per enrollment with more than one `*`, since each is tried against every app."""
 
 _REQUIRED = ("id", "key", "cluster", "apps")
-_MEMBERS = (*_REQUIRED, "expires")
+_FIELDS = (*_REQUIRED, "expires")
 
 
 class EnrollmentError(ValueError):
@@ -58,42 +58,42 @@ class Enrollment:
 class Patterns:
     """Compiled app patterns, optimized for matching 1,000 apps against 1,000 patterns."""
 
-    __slots__ = ("_ends", "_exact", "_loose", "_sizes")
+    __slots__ = ("_suffixes", "_exact", "_multi_wildcard", "_prefix_lengths")
 
     def __init__(self, apps: Iterable[str]) -> None:
-        ends: dict[str, list[str]] = {}
+        suffixes_by_prefix: dict[str, list[str]] = {}
         exact: list[str] = []
-        self._loose: list[list[str]] = []
+        self._multi_wildcard: list[list[str]] = []
         for pattern in apps:
             parts = pattern.split("*")
             if len(parts) == 1:
                 exact.append(pattern)
             elif len(parts) == 2:
-                ends.setdefault(parts[0], []).append(parts[1])
+                suffixes_by_prefix.setdefault(parts[0], []).append(parts[1])
             else:
-                self._loose.append(parts)
+                self._multi_wildcard.append(parts)
         self._exact = frozenset(exact)
         # Maps the prefix before the `*` to all suffixes that follow it.
-        self._ends = {first: tuple(lasts) for first, lasts in ends.items()}
-        self._sizes = sorted(set(map(len, ends)))
+        self._suffixes = {first: tuple(suffixes) for first, suffixes in suffixes_by_prefix.items()}
+        self._prefix_lengths = sorted(set(map(len, suffixes_by_prefix)))
 
     def refused(self, apps: tuple[str, ...]) -> set[str]:
         """Return the apps that match no pattern."""
-        left = {app for app in apps if app not in self._exact and not self._is_between(app)}
+        unmatched = {app for app in apps if app not in self._exact and not self._matches_single_wildcard(app)}
         # A single search for a pattern's longest part across all apps rules out most patterns.
-        text = "\n".join(left) if self._loose else ""
-        for parts in self._loose:
+        text = "\n".join(unmatched) if self._multi_wildcard else ""
+        for parts in self._multi_wildcard:
             if max(parts, key=len) in text:
-                left -= {app for app in left if _matches(parts, app)}
-        return left
+                unmatched -= {app for app in unmatched if _matches(parts, app)}
+        return unmatched
 
-    def _is_between(self, app: str) -> bool:
+    def _matches_single_wildcard(self, app: str) -> bool:
         """Return whether a pattern with one `*` matches an app."""
-        for size in self._sizes:
+        for size in self._prefix_lengths:
             if size > len(app):
                 return False
-            lasts = self._ends.get(app[:size])
-            if lasts is not None and app.endswith(lasts, size):
+            suffixes = self._suffixes.get(app[:size])
+            if suffixes is not None and app.endswith(suffixes, size):
                 return True
         return False
 
@@ -110,8 +110,8 @@ def allows(patterns: tuple[str, ...], app: str) -> bool:
 
 def check_patterns(apps: tuple[str, ...]) -> tuple[str, ...]:
     """Return the patterns unchanged. Raises ValueError if too many contain several `*`."""
-    if sum(app.count("*") > 1 for app in apps) > MAX_LOOSE:
-        raise ValueError(f"at most {MAX_LOOSE} patterns may contain more than one *")
+    if sum(app.count("*") > 1 for app in apps) > MAX_MULTI_WILDCARD_PATTERNS:
+        raise ValueError(f"at most {MAX_MULTI_WILDCARD_PATTERNS} patterns may contain more than one *")
     return apps
 
 
@@ -135,7 +135,7 @@ def parse(text: str) -> tuple[Enrollment, ...]:
     numbers: dict[str, int] = {}
     for number, entry in enumerate(entries, 1):
         try:
-            enrollment = _read(entry)
+            enrollment = _parse_entry(entry)
             first = numbers.setdefault(enrollment.host_id, number)
             if first != number:
                 raise ValueError(
@@ -159,12 +159,12 @@ def enrollment_entry(host: str, key: PublicKey, cluster: str, apps: Sequence[str
     return "\n".join(["[[host]]", *lines, ""])
 
 
-def _read(entry: Mapping[str, object]) -> Enrollment:
+def _parse_entry(entry: Mapping[str, object]) -> Enrollment:
     """Parse one entry. Raises ValueError with a message that starts with the field name."""
     for name in entry:
         # Ignoring a misspelled `expires` would enroll the host forever.
-        if name not in _MEMBERS:
-            raise ValueError(f"{name!a}: unknown field; valid fields are {', '.join(_MEMBERS)}")
+        if name not in _FIELDS:
+            raise ValueError(f"{name!a}: unknown field; valid fields are {', '.join(_FIELDS)}")
     for name in _REQUIRED:
         if name not in entry:
             raise ValueError(f"{name}: missing; an entry needs {', '.join(_REQUIRED)}")
@@ -219,10 +219,10 @@ def _matches(parts: list[str], app: str) -> bool:
     first, last = parts[0], parts[-1]
     if len(app) < len(first) + len(last) or not (app.startswith(first) and app.endswith(last)):
         return False
-    place, end = len(first), len(app) - len(last)
+    position, end = len(first), len(app) - len(last)
     for part in parts[1:-1]:
-        place = app.find(part, place, end)
-        if place < 0:
+        position = app.find(part, position, end)
+        if position < 0:
             return False
-        place += len(part)
+        position += len(part)
     return True

@@ -160,7 +160,7 @@ class Identity:
             raise ValueError("context: must not be empty or contain a NUL")
         return self._signing_key.sign(context + b"\0" + message).signature
 
-    def agree(self, peer: PublicKey) -> bytes:
+    def shared_secret(self, peer: PublicKey) -> bytes:
         """Return a secret of 32 bytes that only this identity and the peer's can compute.
 
         This is X25519 (RFC 7748 6.1) with both keys converted to Curve25519. Do not use it directly

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 ID_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
 """Cluster, host and gateway ids ("Ids" of the contract)."""
 
-APP_ID_BYTES = 256
+MAX_APP_ID_BYTES = 256
 """Maximum length of an app id or a model name."""
 
 _ID = re.compile(ID_PATTERN)
@@ -17,7 +17,7 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")  # all of Unicode's category Cc
 _LABEL = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 
 
-def check_id(what: str, value: object) -> str:
+def check_id(label: str, value: object) -> str:
     """Return `value` if it is a valid cluster, host or gateway id.
 
     Raises ValueError, with `label` in the message, unless it matches `ID_PATTERN`.
@@ -25,7 +25,7 @@ def check_id(what: str, value: object) -> str:
     # fullmatch, because `$` would let a newline through.
     if isinstance(value, str) and _ID.fullmatch(value):
         return value
-    raise ValueError(f"{what} {shown(value)}: must match {ID_PATTERN}")
+    raise ValueError(f"{label} {safe_repr(value)}: must match {ID_PATTERN}")
 
 
 def check_app_id(value: object) -> str:
@@ -36,36 +36,36 @@ def check_app_id(value: object) -> str:
 def check_app_ids(values: Iterable[str]) -> tuple[str, ...]:
     """Validate and deduplicate app ids. Raises ValueError, including for a bare string."""
     if isinstance(values, str):
-        raise ValueError(f"apps {shown(values)}: must be a list of app ids, even for one app")
+        raise ValueError(f"apps {safe_repr(values)}: must be a list of app ids, even for one app")
     return tuple(dict.fromkeys(map(check_app_id, values)))
 
 
-def check_text(what: str, value: object) -> str:
+def check_text(label: str, value: object) -> str:
     """Return `value` if it is 1 to 256 bytes of UTF-8 without control characters.
 
     Otherwise raise ValueError, with `label` in the message.
     """
     if not isinstance(value, str):
-        raise ValueError(f"{what} {shown(value)}: must be a string")
+        raise ValueError(f"{label} {safe_repr(value)}: must be a string")
     try:
         size = len(value.encode())
     except UnicodeEncodeError:
-        raise ValueError(f"{what} {shown(value)}: must be UTF-8 (has a lone surrogate)") from None
-    if not 1 <= size <= APP_ID_BYTES:
-        raise ValueError(f"{what} {shown(value)}: must be 1 to {APP_ID_BYTES} bytes, is {size}")
+        raise ValueError(f"{label} {safe_repr(value)}: must be UTF-8 (has a lone surrogate)") from None
+    if not 1 <= size <= MAX_APP_ID_BYTES:
+        raise ValueError(f"{label} {safe_repr(value)}: must be 1 to {MAX_APP_ID_BYTES} bytes, is {size}")
     if _CONTROL.search(value):
-        raise ValueError(f"{what} {shown(value)}: must not have control characters")
+        raise ValueError(f"{label} {safe_repr(value)}: must not have control characters")
     return value
 
 
-def dns_label(text: str) -> bool:
+def is_dns_label(text: str) -> bool:
     """Return whether `text` is a DNS label: 1 to 63 letters, digits and hyphens (RFC 5890
     2.3.1).
     """
     return _LABEL.fullmatch(text) is not None
 
 
-def shown(value: object) -> str:
+def safe_repr(value: object) -> str:
     """Return a short, printable ASCII form of an untrusted value, for errors and logs."""
     if not isinstance(value, str):
         return f"of type {type(value).__name__}"

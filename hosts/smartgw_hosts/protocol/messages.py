@@ -19,18 +19,18 @@ from smartgw_hosts.protocol.identity import (
     encode64,
 )
 from smartgw_hosts.protocol.ids import check_app_id, check_id
-from smartgw_hosts.protocol.strict_json import has_more, parse_object
+from smartgw_hosts.protocol.strict_json import exceeds_value_limit, parse_object
 
-PAYLOAD_BYTES = 64 << 10
+MAX_PAYLOAD_BYTES = 64 << 10
 """Maximum payload size, far below the NATS limit. It is checked before anything else."""
 
-VALUES = 2048
+MAX_JSON_VALUES = 2048
 """Approximate limit on JSON values per message: 1,000 apps plus fields added by newer hosts."""
 
-APPS = 1000
-TEXT_BYTES = 64
-WEIGHTS = range(1, 1001)
-COUNTS = range(1 << 53)
+MAX_APPS_PER_HOST = 1000
+MAX_TEXT_BYTES = 64
+WEIGHT_RANGE = range(1, 1001)
+COUNTER_RANGE = range(1 << 53)
 """Valid range for boot, sequence and time: integers that all JSON parsers preserve (RFC
 7493 2.2).
 """
@@ -74,7 +74,7 @@ UNREADY_REASONS: Final = {
 """The reasons that a host can give for not being ready, each with its text for operators."""
 
 
-class MessageFault(StrEnum):
+class RejectionReason(StrEnum):
     """The reason why a message, or an app in it, was rejected. Shown in counters and the status."""
 
     OVERSIZE = "oversize"
@@ -96,10 +96,10 @@ class MessageFault(StrEnum):
     APP_REFUSED = "app_refused"
 
 
-class BusMessageRefused(ValueError):
+class HostMessageRefused(ValueError):
     """A message was rejected. `reason` selects the counter, and the text is safe to log."""
 
-    def __init__(self, reason: MessageFault, detail: str) -> None:
+    def __init__(self, reason: RejectionReason, detail: str) -> None:
         super().__init__(f"{reason}: {detail}")
         self.reason = reason
         self.detail = detail
@@ -111,7 +111,7 @@ class Description:
 
     Attributes:
         address: exactly as the host wrote it.
-        apps: at most `APPS` ids without duplicates.
+        apps: at most `MAX_APPS_PER_HOST` ids without duplicates.
         weight: 1 to 1000.
         region, version: printable text of at most 64 bytes, or empty.
         ready: the app accepts connections (contract 3.7).
@@ -155,28 +155,28 @@ class SignedMessage:
     Attributes:
         signed: the bytes that the signature covers.
         size: size of the payload.
-        tried: a key that was already checked, and the result.
+        cached_result: a key that was already checked, and the result.
     """
 
     claims: Message
     signed: bytes
     signature: bytes
     size: int
-    tried: tuple[PublicKey, bool] | None = None
+    cached_result: tuple[PublicKey, bool] | None = None
 
     def try_key(self, key: PublicKey) -> "SignedMessage":
         """Verify against `key` and return a copy with the result cached for `check`."""
-        tried = key, self._is_signed_by(key)
-        return SignedMessage(self.claims, self.signed, self.signature, self.size, tried)
+        cached_result = key, self._is_signed_by(key)
+        return SignedMessage(self.claims, self.signed, self.signature, self.size, cached_result)
 
     def check(self, key: PublicKey) -> Message:
-        """Return the message if `key` signed it. Raises BusMessageRefused (bad_signature)."""
-        if self.tried is not None and self.tried[0] == key:
-            good = self.tried[1]
+        """Return the message if `key` signed it. Raises HostMessageRefused (bad_signature)."""
+        if self.cached_result is not None and self.cached_result[0] == key:
+            valid = self.cached_result[1]
         else:
-            good = self._is_signed_by(key)
-        if not good:
-            raise BusMessageRefused(MessageFault.BAD_SIGNATURE, f"not signed by key {key.key_id}")
+            valid = self._is_signed_by(key)
+        if not valid:
+            raise HostMessageRefused(RejectionReason.BAD_SIGNATURE, f"not signed by key {key.key_id}")
         return self.claims
 
     def _is_signed_by(self, key: PublicKey) -> bool:
@@ -195,27 +195,27 @@ def encode(message: Message, cluster: str, identity: Identity) -> tuple[str, byt
     """
     kind = MessageKind(message.kind)
     subject = f"smartgw.{check_id('cluster id', cluster)}.host.{message.host_id}.{kind}"
-    payload = sign(subject, members_of(message), _CONTEXTS[kind], identity)
+    payload = sign(subject, message_to_json(message), _CONTEXTS[kind], identity)
     decode(subject, payload, cluster=cluster)
     return subject, payload
 
 
-def members_of(message: Message) -> dict[str, object]:
+def message_to_json(message: Message) -> dict[str, object]:
     """Return a message as JSON."""
-    members: dict[str, object] = {
+    document: dict[str, object] = {
         "host": message.host_id,
         "boot": message.boot,
         "sequence": message.sequence,
         "time": message.time_ms,
     }
     if message.description is not None:
-        members |= description_members(message.description)
-    return members
+        document |= description_to_json(message.description)
+    return document
 
 
-def sign(subject: str, members: dict[str, object], context: bytes, identity: Identity) -> bytes:
+def sign(subject: str, document: dict[str, object], context: bytes, identity: Identity) -> bytes:
     """Return the signed payload for a JSON document and its subject."""
-    body = dumps(members, ensure_ascii=False, separators=(",", ":")).encode()
+    body = dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
     signature = identity.sign(context, signed_bytes(subject, body))
     return _MAGIC + encode64(signature).encode() + b"\n" + body
 
@@ -225,55 +225,55 @@ def decode(subject: str, payload: bytes, *, cluster: str) -> SignedMessage:
 
     Unknown fields are ignored, so that newer hosts can add fields.
     """
-    if len(payload) > PAYLOAD_BYTES:
-        raise BusMessageRefused(
-            MessageFault.OVERSIZE,
-            f"the payload is {len(payload)} bytes; the maximum is {PAYLOAD_BYTES}",
+    if len(payload) > MAX_PAYLOAD_BYTES:
+        raise HostMessageRefused(
+            RejectionReason.OVERSIZE,
+            f"the payload is {len(payload)} bytes; the maximum is {MAX_PAYLOAD_BYTES}",
         )
     host_id, kind = _read_subject(subject, cluster)
-    members, signature, body = parse_payload(payload)
-    message = read_message(members, kind, host_id)
+    document, signature, body = parse_payload(payload)
+    message = read_message(document, kind, host_id)
     return SignedMessage(message, signed_bytes(subject, body), signature, len(payload))
 
 
 def parse_payload(payload: bytes) -> tuple[dict[str, object], bytes, bytes]:
     """Return a payload's parsed JSON, signature and raw body. Raises HostMessageRefused."""
     signature, body = _split(payload)
-    if has_more(body, VALUES):
+    if exceeds_value_limit(body, MAX_JSON_VALUES):
         # Many commas indicate too many apps; otherwise the JSON is too deeply nested.
-        reason = MessageFault.TOO_MANY if body.count(b",") > VALUES else MessageFault.MALFORMED
-        raise BusMessageRefused(reason, f"more than {VALUES} values")
+        reason = RejectionReason.TOO_MANY if body.count(b",") > MAX_JSON_VALUES else RejectionReason.MALFORMED
+        raise HostMessageRefused(reason, f"more than {MAX_JSON_VALUES} values")
     try:
         return parse_object(body), signature, body
     except ValueError as error:
-        raise BusMessageRefused(MessageFault.MALFORMED, _printable(str(error))) from None
+        raise HostMessageRefused(RejectionReason.MALFORMED, _printable(str(error))) from None
 
 
 def read_message(
-    members: dict[str, object], kind: MessageKind, host_id: str | None = None
+    document: dict[str, object], kind: MessageKind, host_id: str | None = None
 ) -> Message:
     """Build a message from parsed JSON. Raises HostMessageRefused.
 
     If `host_id` is given, the message must be from that host.
     """
     try:
-        claimed = check_id("host id", members.get("host"))
-        if host_id is not None and claimed != host_id:
+        claimed_id = check_id("host id", document.get("host"))
+        if host_id is not None and claimed_id != host_id:
             raise ValueError("host: does not match the host in the subject")
         message = Message(
             kind=kind,
-            host_id=claimed,
-            boot=_count(members, "boot"),
-            sequence=_count(members, "sequence"),
-            time_ms=_count(members, "time"),
-            description=None if kind is MessageKind.LEAVE else read_description(members),
+            host_id=claimed_id,
+            boot=_count(document, "boot"),
+            sequence=_count(document, "sequence"),
+            time_ms=_count(document, "time"),
+            description=None if kind is MessageKind.LEAVE else read_description(document),
         )
         if message.sequence == 0:
             raise ValueError("sequence: must be at least 1")
-    except BusMessageRefused:
+    except HostMessageRefused:
         raise
     except ValueError as error:
-        raise BusMessageRefused(MessageFault.MALFORMED, _printable(str(error))) from None
+        raise HostMessageRefused(RejectionReason.MALFORMED, _printable(str(error))) from None
     return message
 
 
@@ -286,85 +286,85 @@ def raw(signed: SignedMessage) -> tuple[str, bytes]:
 def _read_subject(subject: str, cluster: str) -> tuple[str, MessageKind]:
     tokens = subject.split(".")
     if len(tokens) != 5 or tokens[0] != "smartgw" or tokens[2] != "host":
-        raise BusMessageRefused(
-            MessageFault.BAD_SUBJECT, "must be smartgw.<cluster>.host.<host id>.<kind>"
+        raise HostMessageRefused(
+            RejectionReason.BAD_SUBJECT, "must be smartgw.<cluster>.host.<host id>.<kind>"
         )
     if tokens[1] != cluster:
-        raise BusMessageRefused(
-            MessageFault.WRONG_CLUSTER, "the subject belongs to a different cluster"
+        raise HostMessageRefused(
+            RejectionReason.WRONG_CLUSTER, "the subject belongs to a different cluster"
         )
     try:
         return check_id("host id", tokens[3]), MessageKind(tokens[4])
     except ValueError as error:
-        raise BusMessageRefused(MessageFault.BAD_SUBJECT, _printable(str(error))) from None
+        raise HostMessageRefused(RejectionReason.BAD_SUBJECT, _printable(str(error))) from None
 
 
 def _split(payload: bytes) -> tuple[bytes, bytes]:
     if not payload:
-        raise BusMessageRefused(MessageFault.MALFORMED, "is empty")
+        raise HostMessageRefused(RejectionReason.MALFORMED, "is empty")
     if not payload.startswith(_MAGIC):
-        raise BusMessageRefused(MessageFault.UNSIGNED, f"does not begin with {_MAGIC.decode()!r}")
+        raise HostMessageRefused(RejectionReason.UNSIGNED, f"does not begin with {_MAGIC.decode()!r}")
     if payload[_HEAD : _HEAD + 1] != b"\n":
-        raise BusMessageRefused(
-            MessageFault.UNSIGNED, f"needs {_SIGNATURE_CHARACTERS} characters of signature"
+        raise HostMessageRefused(
+            RejectionReason.UNSIGNED, f"needs {_SIGNATURE_CHARACTERS} characters of signature"
         )
     try:
         signature = decode64(payload[len(_MAGIC) : _HEAD].decode("latin-1"))
     except ValueError as error:
-        raise BusMessageRefused(MessageFault.UNSIGNED, f"signature: {error}") from None
+        raise HostMessageRefused(RejectionReason.UNSIGNED, f"signature: {error}") from None
     return signature, payload[_HEAD + 1 :]
 
 
-def description_members(described: Description) -> dict[str, object]:
+def description_to_json(description: Description) -> dict[str, object]:
     """Return a description as JSON."""
-    members: dict[str, object] = {
-        "address": described.address,
-        "apps": described.apps,
-        "key": described.key.text,
-        "weight": described.weight,
-        "region": described.region,
-        "version": described.version,
+    document: dict[str, object] = {
+        "address": description.address,
+        "apps": description.apps,
+        "key": description.key.text,
+        "weight": description.weight,
+        "region": description.region,
+        "version": description.version,
     }
-    if not described.ready:
-        members["ready"] = False
-        if described.unready_reason != APP_UNREACHABLE:
-            members["reason"] = described.unready_reason
-    if described.http2:
-        members["http2"] = True
-    return members
+    if not description.ready:
+        document["ready"] = False
+        if description.unready_reason != APP_UNREACHABLE:
+            document["reason"] = description.unready_reason
+    if description.http2:
+        document["http2"] = True
+    return document
 
 
-def read_description(members: dict[str, object]) -> Description:
+def read_description(document: dict[str, object]) -> Description:
     """Parse the fields written by `description_to_json`, ignoring others. Raises ValueError.
 
     Format errors are reported before key and address errors.
     """
-    address, key_text = _take(members, "address", str), _take(members, "key", str)
-    weight = _take(members, "weight", int)
-    if weight not in WEIGHTS:
-        raise ValueError(f"weight: must be {WEIGHTS.start} to {WEIGHTS.stop - 1}")
-    ready = "ready" not in members or _take(members, "ready", bool)
-    http2 = "http2" in members and _take(members, "http2", bool)
-    given = members.get("reason")
+    address, key_text = _get_typed(document, "address", str), _get_typed(document, "key", str)
+    weight = _get_typed(document, "weight", int)
+    if weight not in WEIGHT_RANGE:
+        raise ValueError(f"weight: must be {WEIGHT_RANGE.start} to {WEIGHT_RANGE.stop - 1}")
+    ready = "ready" not in document or _get_typed(document, "ready", bool)
+    http2 = "http2" in document and _get_typed(document, "http2", bool)
+    reported_reason = document.get("reason")
     # A newer host may give a reason that this version does not know.
-    reason = given if isinstance(given, str) and given in UNREADY_REASONS else APP_UNREACHABLE
-    apps = _read_apps(members)
-    region, version = _text(members, "region"), _text(members, "version")
+    reason = reported_reason if isinstance(reported_reason, str) and reported_reason in UNREADY_REASONS else APP_UNREACHABLE
+    apps = _read_apps(document)
+    region, version = _text(document, "region"), _text(document, "version")
     try:
         key = PublicKey.parse(key_text)
     except KeyRefused as error:
-        raise BusMessageRefused(MessageFault.BAD_KEY, str(error)) from None
+        raise HostMessageRefused(RejectionReason.BAD_KEY, str(error)) from None
     try:
         parse_address(address)
     except AddressRefused as error:
-        raise BusMessageRefused(MessageFault.BAD_ADDRESS, f"address: {error}") from None
+        raise HostMessageRefused(RejectionReason.BAD_ADDRESS, f"address: {error}") from None
     return Description(address, apps, key, weight, region, version, ready, http2, reason)
 
 
-def _read_apps(members: dict[str, object]) -> tuple[str, ...]:
-    apps = _take(members, "apps", list)
-    if len(apps) > APPS:
-        raise BusMessageRefused(MessageFault.TOO_MANY, f"{len(apps)} apps; the maximum is {APPS}")
+def _read_apps(document: dict[str, object]) -> tuple[str, ...]:
+    apps = _get_typed(document, "apps", list)
+    if len(apps) > MAX_APPS_PER_HOST:
+        raise HostMessageRefused(RejectionReason.TOO_MANY, f"{len(apps)} apps; the maximum is {MAX_APPS_PER_HOST}")
     # Fast path, because every heartbeat lists all apps: a printable string has no control
     # characters or surrogates, and 64 characters are at most 256 bytes.
     return tuple(
@@ -377,25 +377,25 @@ def _read_apps(members: dict[str, object]) -> tuple[str, ...]:
     )
 
 
-def _take(members: dict[str, object], name: str, kind: type[_T]) -> _T:
-    value = members.get(name)
+def _get_typed(document: dict[str, object], name: str, kind: type[_T]) -> _T:
+    value = document.get(name)
     # Compare exact types, because bool is a subclass of int.
     if type(value) is not kind:
         raise ValueError(f"{name}: must be of type {kind.__name__}")
     return value
 
 
-def _count(members: dict[str, object], name: str) -> int:
-    value = _take(members, name, int)
-    if value not in COUNTS:
+def _count(document: dict[str, object], name: str) -> int:
+    value = _get_typed(document, name, int)
+    if value not in COUNTER_RANGE:
         raise ValueError(f"{name}: must be 0 to 2**53 - 1")
     return value
 
 
-def _text(members: dict[str, object], name: str) -> str:
-    value = _take(members, name, str)
-    if len(value.encode()) > TEXT_BYTES or not value.isprintable():
-        raise ValueError(f"{name}: must be printable and at most {TEXT_BYTES} bytes")
+def _text(document: dict[str, object], name: str) -> str:
+    value = _get_typed(document, name, str)
+    if len(value.encode()) > MAX_TEXT_BYTES or not value.isprintable():
+        raise ValueError(f"{name}: must be printable and at most {MAX_TEXT_BYTES} bytes")
     return value
 
 

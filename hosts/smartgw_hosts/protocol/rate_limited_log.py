@@ -16,13 +16,13 @@ class RateLimitedLogger:
         self, level: int, kind: str, text: str, *, error: BaseException | None = None
     ) -> None:
         now = time.monotonic()
-        due, held = self._kinds.get(kind, (now, 0))
+        due, suppressed = self._kinds.get(kind, (now, 0))
         if now < due:
-            self._kinds[kind] = (due, held + 1)
+            self._kinds[kind] = (due, suppressed + 1)
             return
         if len(self._kinds) > 256:  # kinds may contain untrusted text
             self._kinds.clear()
         self._kinds[kind] = (now + self._seconds, 0)
         self._logger.log(
-            level, "%s%s", text, f" ({held} more of these)" if held else "", exc_info=error
+            level, "%s%s", text, f" ({suppressed} more of these)" if suppressed else "", exc_info=error
         )

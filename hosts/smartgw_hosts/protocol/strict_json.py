@@ -10,7 +10,7 @@ import sys
 from collections.abc import Mapping
 
 
-def has_more(data: bytes, values: int) -> bool:
+def exceeds_value_limit(data: bytes, values: int) -> bool:
     """Return whether the JSON contains more than approximately `values` values.
 
     Parsing one value costs about as much as parsing a hundred characters.
@@ -20,8 +20,8 @@ def has_more(data: bytes, values: int) -> bool:
     plain = data.replace(b"\\\\", b"").replace(b'\\"', b"")
     if plain.count(b'"') > 2 * values:
         return True
-    outside = b"".join(plain.split(b'"')[::2])
-    return outside.count(b",") + outside.count(b"{") > values
+    outside_strings = b"".join(plain.split(b'"')[::2])
+    return outside_strings.count(b",") + outside_strings.count(b"{") > values
 
 
 def parse_object(data: bytes, values: int = sys.maxsize) -> dict[str, object]:
@@ -29,11 +29,11 @@ def parse_object(data: bytes, values: int = sys.maxsize) -> dict[str, object]:
 
     `values` is the approximate maximum number of values.
     """
-    if has_more(data, values):
+    if exceeds_value_limit(data, values):
         raise ValueError(f"has more than {values} values")
     decoder = _DECODER
-    if len(data) > _DIGITS and b"0" * _DIGITS in data.translate(_AS_ZERO):
-        decoder = _DECODER_OF_LONG
+    if len(data) > _MAX_DIGITS and b"0" * _MAX_DIGITS in data.translate(_AS_ZERO):
+        decoder = _LONG_NUMBER_DECODER
     try:
         value: object = decoder.decode(data.decode("utf-8"))
         # Only an escape can introduce a lone surrogate, and re-encoding finds it at any depth.
@@ -52,19 +52,19 @@ def parse_object(data: bytes, values: int = sys.maxsize) -> dict[str, object]:
     return value
 
 
-def check_members(members: Mapping[str, object], known: frozenset[str]) -> None:
+def check_exact_fields(document: Mapping[str, object], known: frozenset[str]) -> None:
     """Raise ValueError unless an object has exactly the `known` fields."""
-    if members.keys() != known:
-        wrong = sorted(members.keys() ^ known)[0]
-        what = "missing" if wrong in known else "unknown field"
-        raise ValueError(f"{wrong[:40]!a}: {what}")
+    if document.keys() != known:
+        mismatch = sorted(document.keys() ^ known)[0]
+        problem = "missing" if mismatch in known else "unknown field"
+        raise ValueError(f"{mismatch[:40]!a}: {problem}")
 
 
 def _no_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    members = dict(pairs)
-    if len(members) != len(pairs):
+    document = dict(pairs)
+    if len(document) != len(pairs):
         raise ValueError("has a duplicate field")
-    return members
+    return document
 
 
 def _finite(text: str) -> float:
@@ -78,23 +78,23 @@ def _no_constant(text: str) -> float:
     raise ValueError(f"has {text}, which is not JSON")
 
 
-def _short(text: str) -> int:
-    if _DIGITS < len(text) <= sys.get_int_max_str_digits():  # int() refuses longer ones
+def _bounded_int(text: str) -> int:
+    if _MAX_DIGITS < len(text) <= sys.get_int_max_str_digits():  # int() refuses longer ones
         raise ValueError("has a number out of range")
     return int(text)
 
 
 # Parsing an integer takes quadratic time, and no valid number has this many digits.
-_DIGITS = 400
+_MAX_DIGITS = 400
 _AS_ZERO = bytes.maketrans(b"123456789", b"000000000")
 # Created once, because `json.loads` would create a decoder for every message.
 _DECODER = json.JSONDecoder(
     object_pairs_hook=_no_duplicates, parse_float=_finite, parse_constant=_no_constant
 )
 # Used when the input has a very long run of digits, which may be inside a string.
-_DECODER_OF_LONG = json.JSONDecoder(
+_LONG_NUMBER_DECODER = json.JSONDecoder(
     object_pairs_hook=_no_duplicates,
     parse_float=_finite,
-    parse_int=_short,
+    parse_int=_bounded_int,
     parse_constant=_no_constant,
 )

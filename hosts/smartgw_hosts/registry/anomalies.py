@@ -4,21 +4,21 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
-from smartgw_hosts.protocol.messages import Message, MessageFault
+from smartgw_hosts.protocol.messages import Message, RejectionReason
 from smartgw_hosts.registry.records import HostRecord, HostState
 
 MAX_DUPLICATES: Final = 1000
-LASTING: Final = 9.0
+MIN_OVERLAP_SECONDS: Final = 9.0
 """How long two processes must overlap before it no longer counts as a restart."""
 DUPLICATE_TTL: Final = 12.0
 """Seconds of silence after which the older process has ended."""
 
 
 @dataclass(slots=True)
-class _Older:
+class _OlderProcess:
     address: str
     since: float
-    heard: float
+    last_seen: float
 
 
 class Duplicates:
@@ -27,54 +27,54 @@ class Duplicates:
     __slots__ = ("_hosts",)
 
     def __init__(self) -> None:
-        self._hosts: dict[str, _Older] = {}
+        self._hosts: dict[str, _OlderProcess] = {}
 
-    def note(self, claims: Message, now: float) -> None:
+    def record(self, claims: Message, now: float) -> None:
         """Record a message from a process that started before the current one."""
         if claims.description is None:
             return
-        found = self._hosts.pop(claims.host_id, None)
-        since = now if found is None or found.heard + DUPLICATE_TTL < now else found.since
+        entry = self._hosts.pop(claims.host_id, None)
+        since = now if entry is None or entry.last_seen + DUPLICATE_TTL < now else entry.since
         if len(self._hosts) >= MAX_DUPLICATES:
             del self._hosts[next(iter(self._hosts))]
-        self._hosts[claims.host_id] = _Older(claims.description.address, since, now)
+        self._hosts[claims.host_id] = _OlderProcess(claims.description.address, since, now)
 
-    def lasting(self, now: float) -> Iterator[tuple[str, str]]:
+    def confirmed(self, now: float) -> Iterator[tuple[str, str]]:
         """Yield each host with two processes, and the address of the older one."""
         for host_id, older in self._hosts.items():
-            if now < older.heard + DUPLICATE_TTL and older.heard >= older.since + LASTING:
+            if now < older.last_seen + DUPLICATE_TTL and older.last_seen >= older.since + MIN_OVERLAP_SECONDS:
                 yield host_id, older.address
 
 
-MOST = 1000
-TERM = 30.0
+MAX_SKEWED_HOSTS = 1000
+SKEW_TTL = 30.0
 """How long the status reports a host's clock skew after its last message."""
-REMIND = 60.0
+SKEW_REMINDER_INTERVAL = 60.0
 """Interval between the challenges that notify a host of its clock skew."""
-CONFIRM = 2.0
+SKEW_CONFIRM_SECONDS = 2.0
 """Seconds for which old messages must keep the same age before the host's clock is blamed."""
 
 
 @dataclass(slots=True)
-class _Wrong:
+class _SkewedHost:
     claims: Message
     detail: str
     since: float
-    heard: float
-    reminded: float
+    last_seen: float
+    reminded_at: float
     age: float
     confirmed: bool = False
 
 
-class WrongClocks:
+class ClockSkewTracker:
     """Tracks hosts whose messages have skewed timestamps. Times are monotonic seconds."""
 
     __slots__ = ("_hosts",)
 
     def __init__(self) -> None:
-        self._hosts: dict[str, _Wrong] = {}
+        self._hosts: dict[str, _SkewedHost] = {}
 
-    def note(self, claims: Message, detail: str, now: float, *, age: float = 0.0) -> bool:
+    def record(self, claims: Message, detail: str, now: float, *, age: float = 0.0) -> bool:
         """Record a message with a wrong time from an enrolled host.
 
         Return whether to challenge the host, so that its own log shows the error too.
@@ -83,66 +83,66 @@ class WrongClocks:
         queued while the gateway or NATS was frozen. Queued messages arrive in a burst and get
         younger, whereas those of a slow clock keep arriving with the same age.
         """
-        found = self._hosts.pop(claims.host_id, None)
+        entry = self._hosts.pop(claims.host_id, None)
         if (
-            found is None
-            or found.heard + TERM < now
-            or (not found.confirmed and abs(age - found.age) > CONFIRM / 2)
+            entry is None
+            or entry.last_seen + SKEW_TTL < now
+            or (not entry.confirmed and abs(age - entry.age) > SKEW_CONFIRM_SECONDS / 2)
         ):
-            found = _Wrong(claims, detail, since=now, heard=now, reminded=now - REMIND, age=age)
-        if age <= 0 or now >= found.since + CONFIRM:
-            found.confirmed = True
-        if len(self._hosts) >= MOST:
+            entry = _SkewedHost(claims, detail, since=now, last_seen=now, reminded_at=now - SKEW_REMINDER_INTERVAL, age=age)
+        if age <= 0 or now >= entry.since + SKEW_CONFIRM_SECONDS:
+            entry.confirmed = True
+        if len(self._hosts) >= MAX_SKEWED_HOSTS:
             del self._hosts[next(iter(self._hosts))]
-        self._hosts[claims.host_id] = found
-        found.claims = claims
-        found.detail = detail
-        found.heard = now
-        if not found.confirmed or now < found.reminded + REMIND:
+        self._hosts[claims.host_id] = entry
+        entry.claims = claims
+        entry.detail = detail
+        entry.last_seen = now
+        if not entry.confirmed or now < entry.reminded_at + SKEW_REMINDER_INTERVAL:
             return False
-        found.reminded = now
+        entry.reminded_at = now
         return True
 
     def forget(self, host_id: str) -> None:
         """Clear a host's entry after a message with a valid timestamp."""
         self._hosts.pop(host_id, None)
 
-    def shown(self, records: Iterable[HostRecord], now: float) -> list[HostRecord]:
+    def status_records(self, records: Iterable[HostRecord], now: float) -> list[HostRecord]:
         """Return the records for the status, adding hosts that are ignored because of
         clock skew.
         """
-        wrong = {
-            name: one
-            for name, one in self._hosts.items()
-            if one.confirmed and now < one.heard + TERM
+        skewed = {
+            name: entry
+            for name, entry in self._hosts.items()
+            if entry.confirmed and now < entry.last_seen + SKEW_TTL
         }
-        if not wrong:
+        if not skewed:
             return list(records)
-        found = []
+        result = []
         for record in records:
-            one = wrong.pop(record.host_id, None)
-            if one is not None and record.state is not HostState.HEALTHY:
-                record = replace(record, reason=str(MessageFault.STALE), detail=one.detail)
-            found.append(record)
-        return found + [_record(one) for one in wrong.values()]
+            entry = skewed.pop(record.host_id, None)
+            if entry is not None and record.state is not HostState.HEALTHY:
+                record = replace(record, reason=str(RejectionReason.STALE), detail=entry.detail)
+            result.append(record)
+        return result + [_record(entry) for entry in skewed.values()]
 
 
-def _record(wrong: _Wrong) -> HostRecord:
-    described = wrong.claims.description
-    assert described is not None, "only messages with a description are recorded"
+def _record(skewed: _SkewedHost) -> HostRecord:
+    description = skewed.claims.description
+    assert description is not None, "only messages with a description are recorded"
     return HostRecord(
-        host_id=wrong.claims.host_id,
-        boot=wrong.claims.boot,
-        address=described.address,
-        key=described.key,
+        host_id=skewed.claims.host_id,
+        boot=skewed.claims.boot,
+        address=description.address,
+        key=description.key,
         apps=(),
         refused_apps=(),
-        weight=described.weight,
-        region=described.region,
-        version=described.version,
+        weight=description.weight,
+        region=description.region,
+        version=description.version,
         state=HostState.PROVISIONAL,
-        reason=str(MessageFault.STALE),
-        since=wrong.since,
-        detail=wrong.detail,
-        http2=described.http2,
+        reason=str(RejectionReason.STALE),
+        since=skewed.since,
+        detail=skewed.detail,
+        http2=description.http2,
     )

@@ -5,57 +5,57 @@ clock only after hosts have confirmed the new time. So a step alone makes no mes
 stale.
 """
 
-WITNESSES = 8
+STEP_CONFIRMATIONS = 8
 """Number of consecutive messages from trusted hosts needed to confirm a wall clock step. A single
 host with the same wrong clock never sends that many in a row.
 """
 
-APART = 1.0
+MIN_OFFSET_DIFFERENCE = 1.0
 """Minimum difference, in seconds, for an alternative clock offset to be worth trying."""
 
 
 class WallClock:
     """Estimates Unix time in seconds. `skew` is the tolerance for message timestamps."""
 
-    __slots__ = ("_doubts", "_offset", "_skew")
+    __slots__ = ("_step_votes", "_offset", "_skew")
 
     def __init__(self, skew: float) -> None:
         self._skew = skew
         self._offset: float | None = None
-        self._doubts = 0
+        self._step_votes = 0
 
     def dump(self) -> tuple[float | None, int]:
         """Return the state for `load`."""
-        return self._offset, self._doubts
+        return self._offset, self._step_votes
 
     def load(self, data: tuple[float | None, int]) -> None:
         """Restore a state from `dump`."""
         self._offset = data[0]
-        self._doubts = data[1]
+        self._step_votes = data[1]
 
-    def guess(self, now: float, wall: float) -> float:
+    def peek(self, now: float, wall: float) -> float:
         """Like `estimate`, but without changing any state."""
         return wall if self._offset is None else now + self._offset
 
-    def believed(self, now: float, wall: float) -> float:
+    def estimate(self, now: float, wall: float) -> float:
         """Return the estimated Unix time, given monotonic time `now` and the wall clock."""
         if self._offset is None:
             self._offset = wall - now
         return now + self._offset
 
-    def accepts(self, said: float, now: float, wall: float, *, trusted: bool) -> bool:
+    def accepts(self, timestamp: float, now: float, wall: float, *, trusted: bool) -> bool:
         """Return whether the time of a message is valid.
 
         Only a `trusted` message is evidence for a step.
         """
-        near_belief = abs(said - self.believed(now, wall)) <= self._skew
-        near_wall = abs(said - wall) <= self._skew
+        near_estimate = abs(timestamp - self.estimate(now, wall)) <= self._skew
+        near_wall = abs(timestamp - wall) <= self._skew
         if trusted:
-            self._doubts = self._doubts + 1 if near_wall and not near_belief else 0
-            if self._doubts >= WITNESSES:
+            self._step_votes = self._step_votes + 1 if near_wall and not near_estimate else 0
+            if self._step_votes >= STEP_CONFIRMATIONS:
                 self._offset = wall - now
-                self._doubts = 0
-        return near_belief or near_wall
+                self._step_votes = 0
+        return near_estimate or near_wall
 
 
 class IssueClock:
@@ -65,11 +65,11 @@ class IssueClock:
     revert if that fails too. A lying host can therefore cause only one extra challenge.
     """
 
-    __slots__ = ("_before", "_offset")
+    __slots__ = ("_previous_offset", "_offset")
 
     def __init__(self) -> None:
         self._offset: float | None = None
-        self._before: float | None = None
+        self._previous_offset: float | None = None
 
     def offset(self, now: float, wall: float) -> float:
         """Return the difference between Unix time and monotonic time. `now` is monotonic."""
@@ -81,7 +81,7 @@ class IssueClock:
         """Return the time for a challenge in Unix milliseconds."""
         return int((now + self.offset(now, wall)) * 1000)
 
-    def doubted(self, issued: float, now: float, wall: float) -> bool:
+    def try_other_offset(self, issued: float, now: float, wall: float) -> bool:
         """Switch offsets after a host rejected a timestamp, and return whether to retry.
 
         `issued` is the offset that the rejected challenge used.
@@ -90,10 +90,10 @@ class IssueClock:
             # Another host already triggered the switch. Switching back would fail every other
             # verification in progress.
             return True
-        others = (wall - now, self._before)
-        for other in others:
-            if other is not None and abs(other - self._offset) > APART:
-                self._before = self._offset
-                self._offset = other
+        candidates = (wall - now, self._previous_offset)
+        for candidate in candidates:
+            if candidate is not None and abs(candidate - self._offset) > MIN_OFFSET_DIFFERENCE:
+                self._previous_offset = self._offset
+                self._offset = candidate
                 return True
         return False

@@ -13,20 +13,20 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from smartgw_hosts.bus.client import Bus, BusAway
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
 from smartgw_hosts.bus.queue import Delivery, Job
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.messages import Message, MessageFault, SignedMessage
+from smartgw_hosts.protocol.messages import Message, RejectionReason, SignedMessage
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.registry.anomalies import Duplicates, WrongClocks
+from smartgw_hosts.registry.anomalies import Duplicates, ClockSkewTracker
 from smartgw_hosts.registry.loop_lag import Lag
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import (
     Action,
-    AskBus,
+    PingNats,
     HostRecord,
     Ignored,
     KnownHost,
@@ -35,33 +35,33 @@ from smartgw_hosts.registry.records import (
     Verify,
 )
 from smartgw_hosts.registry.token_bucket import TokenBucket
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-PROOFS: Final = 64
+MAX_CONCURRENT_VERIFICATIONS: Final = 64
 """Maximum number of concurrent verifications, so that 10,000 new hosts do not delay requests
 (1.8)."""
-PROOF_RATE: Final = 400.0
+VERIFICATION_RATE: Final = 400.0
 """Maximum number of new verifications a second, for the same reason."""
-PROOF_BURST: Final = 2.0
+VERIFICATION_BURST: Final = 2.0
 """Maximum number of verifications that start at once."""
-PROOF_TIMEOUT: Final = 10.0
+VERIFICATION_TIMEOUT: Final = 10.0
 """Overall timeout for a verification, far above the prober's own timeouts."""
-TICK: Final = 0.25
-STALL: Final = 1.0
+TICK_SECONDS: Final = 0.25
+STALL_SECONDS: Final = 1.0
 """A tick this late means that the process was suspended and may have missed messages (1.7)."""
-SLOW: Final = 1.0
+SLOW_PING_SECONDS: Final = 1.0
 """A PING this slow counts as a NATS outage (1.7)."""
-BATCH: Final = 0.02
+BATCH_DELAY_SECONDS: Final = 0.02
 """How long changes are collected before the routing table is updated."""
-AT_ONCE: Final = 4
+MAX_HOSTS_PER_BATCH: Final = 4
 """Maximum number of changed hosts per routing table update, to limit its cost."""
 MANY_APPS: Final = 100
 """A host that has, or had, this many apps ends the batch, to limit its cost."""
-PAUSE: Final = 0.001
+BATCH_PAUSE_SECONDS: Final = 0.001
 """Pause between routing table updates, so that requests can run."""
-MOST_ASKS: Final = 4
+MAX_CONCURRENT_PROBES: Final = 4
 """Maximum number of concurrent NATS pings and clock skew challenges."""
-RETRY: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 """Delay before retrying after a local failure."""
 
 _log = logging.getLogger(__name__)
@@ -83,19 +83,19 @@ class EnrollmentSource(Protocol):
 
 
 @dataclass(slots=True)
-class _Heard:
+class _SignatureJob:
     """A message whose signature is verified in the NATS worker thread."""
 
     signed: SignedMessage
     key: PublicKey | None
-    believe: Callable[[SignedMessage], None]
+    on_verified: Callable[[SignedMessage], None]
 
     def work(self) -> None:
         if self.key is not None:
             self.signed = self.signed.try_key(self.key)
 
     def finish(self) -> None:
-        self.believe(self.signed)
+        self.on_verified(self.signed)
 
 
 OnUpdate = Callable[[Sequence[HostRecord], Sequence[str]], None]
@@ -113,7 +113,7 @@ class Discovery:
 
     def __init__(
         self,
-        bus: Bus,
+        nats: NatsClient,
         pool: Pool,
         trust: EnrollmentSource | None,
         prober: Prober,
@@ -121,9 +121,9 @@ class Discovery:
         *,
         degraded: Callable[[], bool] = lambda: False,
         clock: Callable[[], float] = time.monotonic,
-        tick: float = TICK,
+        tick: float = TICK_SECONDS,
     ) -> None:
-        self._bus = bus
+        self._nats = nats
         self._pool = pool
         self._trust = trust
         self._prober = prober
@@ -134,52 +134,52 @@ class Discovery:
         self._clock = clock
         self._tick_seconds = tick
         self._log = RateLimitedLogger(30.0, _log)
-        self._seen = clock()
+        self._last_run_at = clock()
         self._generation = 0
         self._drops = 0
-        self._drops_told = float("-inf")
+        self._drops_reported_at = float("-inf")
         self._waiting: deque[Verify] = deque()
-        self._pace = TokenBucket(PROOF_RATE, PROOF_BURST)
-        self._filling: asyncio.TimerHandle | None = None
-        self._proofs: set[asyncio.Task[None]] = set()
-        self._asks: set[asyncio.Task[object]] = set()
+        self._rate_limit = TokenBucket(VERIFICATION_RATE, VERIFICATION_BURST)
+        self._start_timer: asyncio.TimerHandle | None = None
+        self._verifications: set[asyncio.Task[None]] = set()
+        self._probes: set[asyncio.Task[object]] = set()
         self._loops: list[asyncio.Task[None]] = []
         self._changes: OrderedDict[str, HostRecord | None] = OrderedDict()
-        self._large: set[str] = set()
+        self._large_hosts: set[str] = set()
         self._granted: dict[str, tuple[str, ...]] = {}
-        self._flushing: asyncio.TimerHandle | None = None
+        self._flush_timer: asyncio.TimerHandle | None = None
         self.lag = Lag()
-        self.wrong_clocks = WrongClocks()
+        self.clock_skew = ClockSkewTracker()
         self.duplicates = Duplicates()
         self.counters: dict[str, int] = dict.fromkeys(("proofs", "proofs_failed", "stalls"), 0)
-        bus.follow(messages.subscription(pool.cluster), self._receive)
+        nats.subscribe_raw(messages.subscription(pool.cluster), self._receive)
 
     async def start(self, restored: Iterable[KnownHost] = ()) -> None:
         """Load the enrollments and start the background tasks.
 
         `restored`: the hosts known before a restart, which are verified first (11.2).
         """
-        self._seen = self._clock()
+        self._last_run_at = self._clock()
         if self._trust is not None:
             self._enroll(self._trust.current)
             self._loops.append(asyncio.create_task(self._watch(self._trust), name="enrollments"))
         if hosts := tuple(restored):
-            self._carry_out(self._pool.restore(hosts, self._now(), time.time()))
-        self._loops.append(asyncio.create_task(self._ticks(), name="discovery ticks"))
+            self._execute(self._pool.restore(hosts, self._now(), time.time()))
+        self._loops.append(asyncio.create_task(self._tick_loop(), name="discovery ticks"))
 
     async def stop(self) -> None:
         """Stop all tasks and verifications. The NATS client keeps running."""
-        tasks = [*self._loops, *self._proofs, *self._asks]
+        tasks = [*self._loops, *self._verifications, *self._probes]
         self._loops.clear()
         self._waiting.clear()
-        for timer in (self._flushing, self._filling):
+        for timer in (self._flush_timer, self._start_timer):
             if timer is not None:
                 timer.cancel()
-        await end(*tasks)
+        await cancel_and_wait(*tasks)
 
     def suspect(self, host_id: str) -> None:
         """Verify a host now, because a request could not reach it (contract 3.7)."""
-        self._carry_out(self._pool.suspect(host_id, self._now()))
+        self._execute(self._pool.suspect(host_id, self._now()))
 
     # --- inputs
 
@@ -190,11 +190,11 @@ class Discovery:
         host.
         """
         now = self._clock()
-        gap, self._seen = now - self._seen, now
-        if gap > self._tick_seconds + STALL:
+        gap, self._last_run_at = now - self._last_run_at, now
+        if gap > self._tick_seconds + STALL_SECONDS:
             self.counters["stalls"] += 1
             self._log(logging.WARNING, "stall", f"discovery: did not run for {gap:.1f} s")
-            self._carry_out(self._pool.stalled(gap, now))
+            self._execute(self._pool.stalled(gap, now))
         return now
 
     def _receive(self, delivery: Delivery) -> Job | None:
@@ -202,44 +202,44 @@ class Discovery:
             return None
         try:
             signed = messages.decode(delivery.subject, delivery.payload, cluster=self._pool.cluster)
-        except messages.BusMessageRefused as refused:
+        except messages.HostMessageRefused as refused:
             self._pool.refuse(refused.reason)
             self._log(logging.INFO, f"refused {refused.reason}", f"discovery: refused {refused}")
             return None
         key = self._pool.signer(signed.claims, self._clock(), int(time.time() * 1000))
-        return _Heard(signed, key, self._believe)
+        return _SignatureJob(signed, key, self._process)
 
-    def _believe(self, signed: SignedMessage) -> None:
+    def _process(self, signed: SignedMessage) -> None:
         if self._loops:
             now, wall_ms = self._now(), int(time.time() * 1000)
             actions = self._pool.receive(signed, now, wall_ms)
             refusals = [action for action in actions if isinstance(action, Ignored)]
             if not refusals:
-                self.wrong_clocks.forget(signed.claims.host_id)
+                self.clock_skew.forget(signed.claims.host_id)
             for action in refusals:
-                if action.reason is MessageFault.STALE:
-                    self._tell_of_clock(signed.claims, action.detail, now, wall_ms)
-                elif action.reason is MessageFault.SUPERSEDED_BOOT:
-                    self.duplicates.note(signed.claims, now)
-            self._carry_out(actions)
+                if action.reason is RejectionReason.STALE:
+                    self._report_clock_skew(signed.claims, action.detail, now, wall_ms)
+                elif action.reason is RejectionReason.SUPERSEDED_BOOT:
+                    self.duplicates.record(signed.claims, now)
+            self._execute(actions)
 
-    def _tell_of_clock(self, claims: Message, detail: str, now: float, wall_ms: int) -> None:
+    def _report_clock_skew(self, claims: Message, detail: str, now: float, wall_ms: int) -> None:
         """Report a host's clock skew in the status, and challenge the host so that it logs
         it too.
         """
-        described = claims.description
-        if described is None or not self._pool.is_news(claims, now, wall_ms):
+        description = claims.description
+        if description is None or not self._pool.is_new_message(claims, now, wall_ms):
             return
         age = (wall_ms - claims.time_ms) / 1000
-        if self.wrong_clocks.note(claims, detail, now, age=age) and len(self._asks) < MOST_ASKS:
+        if self.clock_skew.record(claims, detail, now, age=age) and len(self._probes) < MAX_CONCURRENT_PROBES:
             # Ignore the verdict: the host will reject the challenge because of the skew.
-            asked = Verify(0, claims.host_id, described.address, described.key)
-            task = asyncio.create_task(self._verdict(asked))
-            self._asks.add(task)
-            task.add_done_callback(self._ask_ended)
+            request = Verify(0, claims.host_id, description.address, description.key)
+            task = asyncio.create_task(self._probe_host(request))
+            self._probes.add(task)
+            task.add_done_callback(self._on_probe_done)
 
     def _enroll(self, enrollments: tuple[Enrollment, ...]) -> None:
-        self._carry_out(self._pool.enroll(enrollments, self._now(), time.time()))
+        self._execute(self._pool.enroll(enrollments, self._now(), time.time()))
 
     async def _watch(self, trust: EnrollmentSource) -> None:
         while True:
@@ -249,14 +249,14 @@ class Discovery:
                 self._log(
                     logging.ERROR, "trust", "discovery: watching enrollments failed", error=error
                 )
-            await asyncio.sleep(RETRY)
+            await asyncio.sleep(RETRY_SECONDS)
 
-    async def _ticks(self) -> None:
+    async def _tick_loop(self) -> None:
         while True:
             due = self._clock() + self._tick_seconds
             await asyncio.sleep(self._tick_seconds)
             now = self._clock()
-            self.lag.note(max(0.0, now - due), now)
+            self.lag.record(max(0.0, now - due), now)
             try:
                 self._tick()
             except Exception as error:
@@ -264,23 +264,23 @@ class Discovery:
 
     def _tick(self) -> None:
         now = self._now()
-        drops = self._bus.counters["drops"]
+        drops = self._nats.counters["drops"]
         # Dropped messages may include heartbeats, so treat drops as a stall. Do so at most once per
         # heartbeat interval, because a stall also postpones due verifications.
-        if drops != self._drops and now >= self._drops_told + self._pool.settings.heartbeat:
+        if drops != self._drops and now >= self._drops_reported_at + self._pool.settings.heartbeat:
             self._drops = drops
-            self._drops_told = now
-            self._carry_out(self._pool.stalled(STALL, now))
-        connected, generation = self._bus.connected, self._bus.counters["generations"]
+            self._drops_reported_at = now
+            self._execute(self._pool.stalled(STALL_SECONDS, now))
+        connected, generation = self._nats.connected, self._nats.counters["generations"]
         if not connected or generation != self._generation:
             self._generation = generation
-            self._carry_out(self._pool.bus_lost(now))
+            self._execute(self._pool.nats_lost(now))
             if connected:
-                self._ask()
-        self._follow_nats_health(now)
-        self._carry_out(self._pool.tick(now, time.time()))
+                self._start_ping()
+        self._update_nats_health(now)
+        self._execute(self._pool.tick(now, time.time()))
 
-    def _follow_nats_health(self, now: float) -> None:
+    def _update_nats_health(self, now: float) -> None:
         if self._degraded():
             # After NATS has recovered, hosts get one more lease to reconnect.
             settings = self._pool.settings
@@ -288,27 +288,27 @@ class Discovery:
         degraded = now < self._degraded_until
         if degraded != self._was_degraded:
             self._was_degraded = degraded
-            self._carry_out(self._pool.nats_degraded(degraded, now))
+            self._execute(self._pool.nats_degraded(degraded, now))
 
     # --- outputs
 
-    def _carry_out(self, actions: Iterable[Action]) -> None:
+    def _execute(self, actions: Iterable[Action]) -> None:
         for action in actions:
             match action:
                 case Update(record):
-                    self._changed(record.host_id, record)
+                    self._queue_change(record.host_id, record)
                 case Remove(host_id):
-                    self._changed(host_id, None)
+                    self._queue_change(host_id, None)
                 case Verify():
                     self._waiting.append(action)
-                case AskBus():
-                    self._ask()
+                case PingNats():
+                    self._start_ping()
                 case Ignored(host_id, reason, detail):
                     text = f"discovery: ignored {host_id}: {reason}: {detail}"
                     self._log(logging.INFO, f"ignored {reason}", text)
-        self._fill()
+        self._start_verifications()
 
-    def _changed(self, host_id: str, record: HostRecord | None) -> None:
+    def _queue_change(self, host_id: str, record: HostRecord | None) -> None:
         self._changes[host_id] = record
         before = self._granted.pop(host_id, ())
         if record is not None:
@@ -317,11 +317,11 @@ class Discovery:
             # cannot trigger this.
             if before and before != record.granted and record.refused_apps:
                 self._changes.move_to_end(host_id, last=False)
-        if self._flushing is None:
-            self._flushing = asyncio.get_running_loop().call_later(BATCH, self._flush)
+        if self._flush_timer is None:
+            self._flush_timer = asyncio.get_running_loop().call_later(BATCH_DELAY_SECONDS, self._flush)
 
     def _flush(self) -> None:
-        self._flushing = None
+        self._flush_timer = None
         changes = self._batch()
         records = [record for record in changes.values() if record is not None]
         removed = [host_id for host_id, record in changes.items() if record is None]
@@ -330,75 +330,75 @@ class Discovery:
         except Exception as error:
             # Retry, or a removed host would keep receiving requests forever.
             self._changes = OrderedDict(changes | self._changes)
-            if self._flushing is not None:
-                self._flushing.cancel()
-            self._flushing = asyncio.get_running_loop().call_later(RETRY, self._flush)
+            if self._flush_timer is not None:
+                self._flush_timer.cancel()
+            self._flush_timer = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._flush)
             self._log(logging.ERROR, "update", "discovery: on_update failed", error=error)
             return
-        if self._changes and self._flushing is None:
-            self._flushing = asyncio.get_running_loop().call_later(PAUSE, self._flush)
+        if self._changes and self._flush_timer is None:
+            self._flush_timer = asyncio.get_running_loop().call_later(BATCH_PAUSE_SECONDS, self._flush)
 
     def _batch(self) -> dict[str, HostRecord | None]:
         """Remove and return the changes for one routing table update."""
         changes: dict[str, HostRecord | None] = {}
-        while self._changes and len(changes) < AT_ONCE:
+        while self._changes and len(changes) < MAX_HOSTS_PER_BATCH:
             host_id, record = self._changes.popitem(last=False)
             changes[host_id] = record
             if record is not None and len(record.apps) >= MANY_APPS:
-                self._large.add(host_id)
+                self._large_hosts.add(host_id)
                 break
-            if host_id in self._large:
-                self._large.remove(host_id)
+            if host_id in self._large_hosts:
+                self._large_hosts.remove(host_id)
                 break
         return changes
 
-    def _ask(self) -> None:
+    def _start_ping(self) -> None:
         if (
-            len(self._asks) < MOST_ASKS
+            len(self._probes) < MAX_CONCURRENT_PROBES
         ):  # the pool requests a ping every few seconds, even without a reply
             task = asyncio.create_task(self._ping())
-            self._asks.add(task)
-            task.add_done_callback(self._ask_ended)
+            self._probes.add(task)
+            task.add_done_callback(self._on_probe_done)
 
-    def _ask_ended(self, task: asyncio.Task[object]) -> None:
-        self._asks.discard(task)
+    def _on_probe_done(self, task: asyncio.Task[object]) -> None:
+        self._probes.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log(logging.ERROR, "ask", "discovery: pinging NATS failed", error=error)
 
     async def _ping(self) -> None:
-        asked_at = self._now()
+        sent_at = self._now()
         try:
             # Returns once all messages received before the reply have been processed.
-            seconds = await self._bus.ping()
-        except BusAway:
-            seconds = SLOW
-        if seconds >= SLOW:
+            seconds = await self._nats.ping()
+        except NatsUnavailable:
+            seconds = SLOW_PING_SECONDS
+        if seconds >= SLOW_PING_SECONDS:
             # NATS or the network stalled, so heartbeats may still be queued behind this reply.
-            self._carry_out(self._pool.bus_lost(self._now()))
+            self._execute(self._pool.nats_lost(self._now()))
         else:
-            self._carry_out(self._pool.bus_answered(asked_at, self._now()))
+            self._execute(self._pool.nats_answered(sent_at, self._now()))
 
-    def _fill(self) -> None:
-        while self._waiting and len(self._proofs) < PROOFS and self._filling is None:
-            if not self._pool.wants(self._waiting[0].ticket):
+    def _start_verifications(self) -> None:
+        while self._waiting and len(self._verifications) < MAX_CONCURRENT_VERIFICATIONS and self._start_timer is None:
+            if not self._pool.is_ticket_valid(self._waiting[0].ticket):
                 self._waiting.popleft()  # the host left, moved or lost its enrollment while queued
                 continue
-            if (wait := self._pace.take(self._clock())) > 0:
+            if (wait := self._rate_limit.take(self._clock())) > 0:
                 # Round up to whole milliseconds, or an event loop that rounds down would spin.
                 wait = math.ceil(wait * 1000) / 1000
-                self._filling = asyncio.get_running_loop().call_later(wait, self._fill_on)
+                self._start_timer = asyncio.get_running_loop().call_later(wait, self._resume_verifications)
                 return
-            asked = self._waiting.popleft()
-            task = asyncio.create_task(self._prove(asked))
-            self._proofs.add(task)
-            task.add_done_callback(self._proof_ended)
+            request = self._waiting.popleft()
+            task = asyncio.create_task(self._verify(request))
+            self._verifications.add(task)
+            task.add_done_callback(self._on_verification_done)
 
-    def _fill_on(self) -> None:
-        self._filling = None
-        self._fill()
+    def _resume_verifications(self) -> None:
+        self._start_timer = None
+        self._start_verifications()
 
-    def _proof_ended(self, task: asyncio.Task[None]) -> None:
-        self._proofs.discard(task)
+    def _on_verification_done(self, task: asyncio.Task[None]) -> None:
+        self._verifications.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log(
                 logging.ERROR,
@@ -406,34 +406,34 @@ class Discovery:
                 "discovery: processing a verification result failed",
                 error=error,
             )
-        self._fill()
+        self._start_verifications()
 
-    async def _prove(self, asked: Verify) -> None:
+    async def _verify(self, request: Verify) -> None:
         while True:
             stalls = self.counters["stalls"]
-            verdict = await self._verdict(asked)
+            verdict = await self._probe_host(request)
             now = self._now()
             # A failure during a stall of this process is not the host's fault, so retry.
             if verdict.ok or stalls == self.counters["stalls"]:
                 break
         if verdict.reason is Proof.NOT_TRIED:
-            asyncio.get_running_loop().call_later(RETRY, self._prove_again, asked)
+            asyncio.get_running_loop().call_later(RETRY_SECONDS, self._retry_verification, request)
             return
         self.counters["proofs"] += 1
         self.counters["proofs_failed"] += not verdict.ok
-        self._carry_out(self._pool.verdict(asked.ticket, verdict, now))
+        self._execute(self._pool.verdict(request.ticket, verdict, now))
 
-    def _prove_again(self, asked: Verify) -> None:
+    def _retry_verification(self, request: Verify) -> None:
         if self._loops:
-            self._waiting.append(asked)
-            self._fill()
+            self._waiting.append(request)
+            self._start_verifications()
 
-    async def _verdict(self, asked: Verify) -> Verdict:
+    async def _probe_host(self, request: Verify) -> Verdict:
         try:
-            async with asyncio.timeout(PROOF_TIMEOUT):
-                return await self._prober.prove(asked.host_id, asked.address, asked.key)
+            async with asyncio.timeout(VERIFICATION_TIMEOUT):
+                return await self._prober.prove(request.host_id, request.address, request.key)
         except TimeoutError:
-            return Verdict(Proof.TIMEOUT, f"verification timed out after {PROOF_TIMEOUT:g} s")
+            return Verdict(Proof.TIMEOUT, f"verification timed out after {VERIFICATION_TIMEOUT:g} s")
         except Exception as error:
             self._log(
                 logging.ERROR, "prober", "discovery: verification failed unexpectedly", error=error

@@ -16,7 +16,7 @@ POLL_SECONDS = 0.5
 """Two checks are needed for a change, which must apply within 2 s."""
 
 # Matches the error location in messages from `tomllib` and `parse`.
-_PLACE = re.compile(r"at line [0-9]+|entry [0-9]+")
+_ERROR_LOCATION = re.compile(r"at line [0-9]+|entry [0-9]+")
 _log = logging.getLogger(__name__)
 
 
@@ -48,10 +48,10 @@ class EnrollmentFile:
             by_host = self._read()
         except EnrollmentError as error:
             since = time.strftime("%H:%M", time.localtime(self._since))
-            place = _PLACE.search(str(error))
-            where = f" {place[0].removeprefix('at ')}" if place else ""
+            match = _ERROR_LOCATION.search(str(error))
+            location = f" {match[0].removeprefix('at ')}" if match else ""
             self.refused = (
-                f"{self._path.name}{where} is invalid; the list loaded at {since} is still active"
+                f"{self._path.name}{location} is invalid; the list loaded at {since} is still active"
             )
             _log.error(
                 (

@@ -15,24 +15,24 @@ from typing import Any, Final
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.messages import MessageFault, SignedMessage
+from smartgw_hosts.protocol.messages import RejectionReason, SignedMessage
 from smartgw_hosts.registry import serialize
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import Action, KnownHost, PoolSettings
 
 FORMAT: Final = 5
 """Version of the format. Raise it when the pool would process old recordings differently."""
-SUM: Final = 16
+CHECKSUM_DIGITS: Final = 16
 """Number of hex digits of the SHA-256 on each line. It detects damage, not forgery."""
 
-TICK: Final = 10.0
+MAX_TICK_GAP_SECONDS: Final = 10.0
 """Maximum time between two recorded ticks, even if they did nothing."""
 
 Input = tuple[Any, ...]
 """A kind, the monotonic time and the arguments: see `RecordedPool`."""
 
 
-class TapeRefused(ValueError):
+class InvalidRecording(ValueError):
     """An invalid recording. The message names the line."""
 
 
@@ -40,87 +40,87 @@ class RecordedPool(Pool):
     """A pool that records each input before it processes it."""
 
     def __init__(
-        self, cluster: str, settings: PoolSettings | None, note: Callable[[Input], None]
+        self, cluster: str, settings: PoolSettings | None, on_input: Callable[[Input], None]
     ) -> None:
         super().__init__(cluster, settings)
-        self._note = note
+        self._on_input = on_input
         self._last = 0.0
         self._last_tick = float("-inf")
 
     def receive(self, signed: SignedMessage, now: float, wall_ms: int) -> list[Action]:
         self._last = now
-        self._note(("message", now, wall_ms, signed))
+        self._on_input(("message", now, wall_ms, signed))
         return super().receive(signed, now, wall_ms)
 
-    def refuse(self, reason: MessageFault) -> None:
-        self._note(("refused", self._last, reason))
+    def refuse(self, reason: RejectionReason) -> None:
+        self._on_input(("refused", self._last, reason))
         super().refuse(reason)
 
     def verdict(self, ticket: int, verdict: Verdict, now: float) -> list[Action]:
-        self._note(("verdict", now, ticket, verdict.reason, verdict.detail))
+        self._on_input(("verdict", now, ticket, verdict.reason, verdict.detail))
         return super().verdict(ticket, verdict, now)
 
     def suspect(self, host_id: str, now: float) -> list[Action]:
-        self._note(("suspect", now, host_id))
+        self._on_input(("suspect", now, host_id))
         return super().suspect(host_id, now)
 
     def enroll(self, enrollments: Iterable[Enrollment], now: float, wall_s: float) -> list[Action]:
         enrollments = tuple(enrollments)
-        self._note(("enroll", now, wall_s, enrollments))
+        self._on_input(("enroll", now, wall_s, enrollments))
         return super().enroll(enrollments, now, wall_s)
 
     def restore(self, hosts: Iterable[KnownHost], now: float, wall_s: float) -> list[Action]:
         hosts = tuple(hosts)
-        self._note(("restore", now, wall_s, hosts))
+        self._on_input(("restore", now, wall_s, hosts))
         return super().restore(hosts, now, wall_s)
 
     def tick(self, now: float, wall_s: float) -> list[Action]:
         # Idle ticks would bloat the recording, so keep only enough of them to track the time.
-        if not self.idle(now, wall_s) or now >= self._last_tick + TICK:
+        if not self.idle(now, wall_s) or now >= self._last_tick + MAX_TICK_GAP_SECONDS:
             self._last_tick = now
-            self._note(("tick", now, wall_s))
+            self._on_input(("tick", now, wall_s))
         self._last = now
         return super().tick(now, wall_s)
 
-    def bus_lost(self, now: float) -> list[Action]:
-        self._note(("bus_lost", now))
-        return super().bus_lost(now)
+    def nats_lost(self, now: float) -> list[Action]:
+        self._on_input(("bus_lost", now))
+        return super().nats_lost(now)
 
     def nats_degraded(self, degraded: bool, now: float) -> list[Action]:
-        self._note(("nats_degraded", now, degraded))
+        self._on_input(("nats_degraded", now, degraded))
         return super().nats_degraded(degraded, now)
 
-    def bus_answered(self, asked_at: float, now: float) -> list[Action]:
-        self._note(("bus_answered", now, asked_at))
-        return super().bus_answered(asked_at, now)
+    def nats_answered(self, sent_at: float, now: float) -> list[Action]:
+        self._on_input(("bus_answered", now, sent_at))
+        return super().nats_answered(sent_at, now)
 
     def stalled(self, seconds: float, now: float) -> list[Action]:
-        self._note(("stalled", now, seconds))
+        self._on_input(("stalled", now, seconds))
         return super().stalled(seconds, now)
 
 
-def beginning(pool: Pool, now: float, wall: float, why: str) -> Input:
+def begin_entry(pool: Pool, now: float, wall: float, reason: str) -> Input:
     """Return the `begin` entry with the pool's current state."""
     settings = asdict(pool.settings)
-    return ("begin", now, wall, FORMAT, pool.cluster, settings, pool.dump(), why)
+    return ("begin", now, wall, FORMAT, pool.cluster, settings, pool.dump(), reason)
 
 
-def format_of(head: bytes) -> int | None:
+def recording_format(head: bytes) -> int | None:
     """Return a recording's format version from its first bytes, or None if it is not
     a recording.
     """
-    found = re.match(rb'\["begin",[-0-9.e+]+,[-0-9.e+]+,([0-9]+),', head)
-    return None if found is None else int(found[1])
+    match = re.match(rb'\["begin",[-0-9.e+]+,[-0-9.e+]+,([0-9]+),', head)
+    return None if match is None else int(match[1])
 
 
-def encode(entry: Input, before: str) -> tuple[bytes, str]:
+def encode(entry: Input, previous_checksum: str) -> tuple[bytes, str]:
     """Return a line and its checksum, given the checksum of the previous line."""
     if entry[0] == "message":
         signed: SignedMessage = entry[3]
         subject, payload = messages.raw(signed)
         entry = (*entry[:3], subject, payload.decode())
-    body = json.dumps(entry, default=serialize.plain, ensure_ascii=False, separators=(",", ":"))
-    checksum = _sum("" if entry[0] == "begin" else before, body[:-1])
+    body = json.dumps(entry, default=serialize.to_jsonable, ensure_ascii=False, separators=(",", ":"))
+    checksum = _checksum("" if entry[0] == "begin" else previous_checksum, body[:-1])
     return f'{body[:-1]},"{checksum}"]\n'.encode(), checksum
 
 
@@ -145,9 +145,9 @@ def read(lines: Iterable[bytes]) -> Iterator[RecordedInput]:
     """Yield the inputs of a recording in order. An incomplete last line is ignored.
 
     Raises:
-        TapeRefused: a line was changed, or there is no `begin` line.
+        InvalidRecording: a line was changed, or there is no `begin` line.
     """
-    before, offset = "", 0.0
+    previous_checksum, offset = "", 0.0
     for number, line in enumerate(lines, 1):
         if not line.endswith(b"\n"):
             return
@@ -156,9 +156,9 @@ def read(lines: Iterable[bytes]) -> Iterator[RecordedInput]:
             value = json.loads(text)
             kind, checksum = value[0], value[-1]
             if number == 1 and kind != "begin":
-                raise TapeRefused("line 1: not the start of a recording")
-            body = text[: -SUM - 5]
-            if checksum != _sum("" if kind == "begin" else before, body):
+                raise InvalidRecording("line 1: not the start of a recording")
+            body = text[: -CHECKSUM_DIGITS - 5]
+            if checksum != _checksum("" if kind == "begin" else previous_checksum, body):
                 raise ValueError("checksum")
             if f'{body},"{checksum}"]\n' != text:
                 raise ValueError("form")
@@ -167,13 +167,13 @@ def read(lines: Iterable[bytes]) -> Iterator[RecordedInput]:
             elif kind == "message":
                 offset = value[2] / 1000 - value[1]
             entry = RecordedInput(number, value[1] + offset, tuple(value[:-1]))
-        except TapeRefused:
+        except InvalidRecording:
             raise
         except (ValueError, TypeError, LookupError, RecursionError):
-            raise TapeRefused(
+            raise InvalidRecording(
                 f"line {number}: the line was modified, or earlier lines are missing"
             ) from None
-        before = checksum
+        previous_checksum = checksum
         yield entry
 
 
@@ -186,24 +186,24 @@ class Player:
     def play(self, entry: RecordedInput) -> list[Action]:
         """Process one entry. Return the actions of the pool.
 
-        Raises TapeRefused for an entry that this version cannot have written.
+        Raises InvalidRecording for an entry that this version cannot have written.
         """
         try:
-            return self._tell(*entry.input)
-        except TapeRefused:
+            return self._dispatch(*entry.input)
+        except InvalidRecording:
             raise
         except (ValueError, TypeError, LookupError, AttributeError) as error:
-            raise TapeRefused(
+            raise InvalidRecording(
                 f"line {entry.line}: cannot be replayed ({type(error).__name__}: {error})"
             ) from None
 
-    def _tell(self, kind: str, now: float, *told: Any) -> list[Action]:
+    def _dispatch(self, kind: str, now: float, *arguments: Any) -> list[Action]:
         pool = self.pool
-        match kind, told:
-            case "begin", (_, form, cluster, settings, dumped, _):
-                if form != FORMAT:
-                    raise TapeRefused(
-                        f"the recording has format {form}, but this version reads format {FORMAT}"
+        match kind, arguments:
+            case "begin", (_, version, cluster, settings, dumped, _):
+                if version != FORMAT:
+                    raise InvalidRecording(
+                        f"the recording has format {version}, but this version reads format {FORMAT}"
                     )
                 self.pool = Pool.load(cluster, PoolSettings(**settings), dumped)
                 return []
@@ -211,28 +211,28 @@ class Player:
                 signed = messages.decode(subject, payload.encode(), cluster=pool.cluster)
                 return pool.receive(signed, now, wall_ms)
             case "refused", (reason,):
-                pool.refuse(MessageFault(reason))
+                pool.refuse(RejectionReason(reason))
                 return []
             case "verdict", (ticket, proof, detail):
                 return pool.verdict(ticket, Verdict(Proof(proof), detail), now)
             case "suspect", (host_id,):
                 return pool.suspect(host_id, now)
             case "enroll", (wall, enrollments):
-                return pool.enroll(map(serialize.enrollment_of, enrollments), now, wall)
+                return pool.enroll(map(serialize.enrollment_from_json, enrollments), now, wall)
             case "restore", (wall, hosts):
-                return pool.restore(map(serialize.known_of, hosts), now, wall)
+                return pool.restore(map(serialize.known_host_from_json, hosts), now, wall)
             case "tick", (wall,):
                 return pool.tick(now, wall)
             case "bus_lost", ():
-                return pool.bus_lost(now)
+                return pool.nats_lost(now)
             case "nats_degraded", (degraded,):
                 return pool.nats_degraded(bool(degraded), now)
             case "bus_answered", (asked_at,):
-                return pool.bus_answered(asked_at, now)
+                return pool.nats_answered(asked_at, now)
             case "stalled", (seconds,):
                 return pool.stalled(seconds, now)
         raise ValueError(f"unknown input {kind}")
 
 
-def _sum(before: str, body: str) -> str:
-    return sha256(f"{before}{body}".encode()).hexdigest()[:SUM]
+def _checksum(previous_checksum: str, body: str) -> str:
+    return sha256(f"{previous_checksum}{body}".encode()).hexdigest()[:CHECKSUM_DIGITS]

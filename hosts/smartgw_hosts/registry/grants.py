@@ -10,15 +10,15 @@ from typing import Any, Literal, Self
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
-    BusMessageRefused,
+    HostMessageRefused,
     Description,
     Message,
-    MessageFault,
+    RejectionReason,
     SignedMessage,
 )
 from smartgw_hosts.registry.clock import WallClock
 from smartgw_hosts.registry.records import HostRecord, HostState
-from smartgw_hosts.registry.serialize import description_of, enrollment_of, record_of
+from smartgw_hosts.registry.serialize import description_from_json, enrollment_from_json, record_from_json
 from smartgw_hosts.registry.timers import Timers
 
 
@@ -31,33 +31,33 @@ class Host:
         cost: bytes counted toward the limits for unenrolled hosts, or 0.
     """
 
-    __slots__ = ("cost", "description", "heard", "record", "sequence", "trusted")
+    __slots__ = ("cost", "description", "last_seen", "record", "sequence", "trusted")
 
-    def __init__(self, record: HostRecord, described: Description, sequence: int) -> None:
+    def __init__(self, record: HostRecord, description: Description, sequence: int) -> None:
         self.record = record
-        self.description = described
+        self.description = description
         self.sequence = sequence
-        self.heard = record.since
+        self.last_seen = record.since
         self.trusted = False
         self.cost = 0
 
     def dump(self) -> tuple[object, ...]:
         """Return the state for `load`."""
-        record, described = self.record, self.description
-        return record, described, self.sequence, self.heard, self.trusted, self.cost
+        record, description = self.record, self.description
+        return record, description, self.sequence, self.last_seen, self.trusted, self.cost
 
     @classmethod
     def load(cls, data: Any) -> Self:
         """Return the host from a `dump`, which may have been converted to JSON."""
-        record, described, sequence, heard, trusted, cost = data
-        host = cls(record_of(record), description_of(described), sequence)
-        host.heard = heard
+        record, description, sequence, last_seen, trusted, cost = data
+        host = cls(record_from_json(record), description_from_json(description), sequence)
+        host.last_seen = last_seen
         host.trusted = trusted
         host.cost = cost
         return host
 
 
-Grant = Enrollment | MessageFault
+Grant = Enrollment | RejectionReason
 """The enrollment of a host, or why it is not trusted."""
 
 _ANY_APP = ("*",)
@@ -81,7 +81,7 @@ class Grants:
     def load(self, data: Any) -> None:
         """Restore a state from `dump`, which may have been converted to JSON."""
         enrollments, expiries = data
-        self._enrollments = {entry.host_id: entry for entry in map(enrollment_of, enrollments)}
+        self._enrollments = {entry.host_id: entry for entry in map(enrollment_from_json, enrollments)}
         self._expiries.load(expiries)
 
     def replace(self, enrollments: Iterable[Enrollment]) -> list[str]:
@@ -119,7 +119,7 @@ class Grants:
         """Return the next result of `expired` without removing it."""
         return self._expiries.first(wall)
 
-    def listed(self, host_id: str) -> bool:
+    def is_listed(self, host_id: str) -> bool:
         """Return whether the list has an entry for the host, even an expired one."""
         return host_id in self._enrollments
 
@@ -127,54 +127,54 @@ class Grants:
         """Return the grant of a host according to the list."""
         enrollment = self._enrollments.get(host_id)
         if enrollment is None:
-            return MessageFault.NOT_ENROLLED
+            return RejectionReason.NOT_ENROLLED
         if enrollment.cluster != self._cluster:
-            return MessageFault.WRONG_CLUSTER
+            return RejectionReason.WRONG_CLUSTER
         if enrollment.expires is not None and enrollment.expires <= wall:
-            return MessageFault.EXPIRED_ENROLLMENT
+            return RejectionReason.EXPIRED_ENROLLMENT
         return enrollment
 
-    def of(self, host_id: str, key: PublicKey | None, wall: float) -> Grant:
+    def for_host(self, host_id: str, key: PublicKey | None, wall: float) -> Grant:
         """Return the grant for a host with this key. For a new host, pass the key in
         its message.
         """
         grant = self.enrolled(host_id, wall)
-        if self._trust == "first-use" and key is not None and grant is MessageFault.NOT_ENROLLED:
+        if self._trust == "first-use" and key is not None and grant is RejectionReason.NOT_ENROLLED:
             return Enrollment(host_id, key, self._cluster, _ANY_APP)
         return grant
 
 
-def divide(
+def partition_apps(
     claimed: tuple[str, ...], grant: Grant
 ) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
     """Split a host's announced apps into allowed apps and rejected apps with their reasons."""
-    if isinstance(grant, MessageFault):
+    if isinstance(grant, RejectionReason):
         return (), tuple((app, str(grant)) for app in claimed)
     apps = grant.allowed(claimed)
     if len(apps) == len(claimed):
         return claimed, ()
     allowed = frozenset(apps)
-    why = str(MessageFault.APP_REFUSED)
-    return apps, tuple((app, why) for app in claimed if app not in allowed)
+    reason = str(RejectionReason.APP_REFUSED)
+    return apps, tuple((app, reason) for app in claimed if app not in allowed)
 
 
 def signer(claims: Message, host: Host | None, grant: Grant) -> PublicKey:
     """Return the key that must have signed a message.
 
-    Raises BusMessageRefused if no signature would be valid.
+    Raises HostMessageRefused if no signature would be valid.
     """
-    described = claims.description
+    description = claims.description
     if isinstance(grant, Enrollment):
         key = grant.key
     elif host is not None and host.record.state is HostState.PROVISIONAL:
         key = host.record.key
-    elif host is None and described is not None:
-        key = described.key
+    elif host is None and description is not None:
+        key = description.key
     else:
-        raise BusMessageRefused(grant, "the host has no active enrollment")
-    if described is not None and described.key != key:
-        reason = MessageFault.UNKNOWN_KEY if host is None else MessageFault.KEY_CHANGED
-        raise BusMessageRefused(reason, f"key {described.key.key_id} instead of {key.key_id}")
+        raise HostMessageRefused(grant, "the host has no active enrollment")
+    if description is not None and description.key != key:
+        reason = RejectionReason.UNKNOWN_KEY if host is None else RejectionReason.KEY_CHANGED
+        raise HostMessageRefused(reason, f"key {description.key.key_id} instead of {key.key_id}")
     return key
 
 
@@ -186,19 +186,19 @@ def authenticate(
     now: float,
     wall: float,
 ) -> Message:
-    """Return a message if it is new and signed with the host's key. Raises BusMessageRefused."""
+    """Return a message if it is new and signed with the host's key. Raises HostMessageRefused."""
     key = signer(signed.claims, host, grant)
     message = signed.check(key)
-    said = message.time_ms / 1000
-    if not clock.accepts(said, now, wall, trusted=isinstance(grant, Enrollment)):
-        raise BusMessageRefused(
-            MessageFault.STALE,
-            f"the host's clock differs from the gateway's by {said - wall:+.1f} s",
+    timestamp = message.time_ms / 1000
+    if not clock.accepts(timestamp, now, wall, trusted=isinstance(grant, Enrollment)):
+        raise HostMessageRefused(
+            RejectionReason.STALE,
+            f"the host's clock differs from the gateway's by {timestamp - wall:+.1f} s",
         )
     # Boot and sequence numbers are tracked per key, so a newly enrolled key starts over.
     if host is not None and host.record.key == key:
         if message.boot < host.record.boot:
-            raise BusMessageRefused(MessageFault.SUPERSEDED_BOOT, f"boot {message.boot}")
+            raise HostMessageRefused(RejectionReason.SUPERSEDED_BOOT, f"boot {message.boot}")
         if message.boot == host.record.boot and message.sequence <= host.sequence:
-            raise BusMessageRefused(MessageFault.REPLAYED, f"sequence {message.sequence}")
+            raise HostMessageRefused(RejectionReason.REPLAYED, f"sequence {message.sequence}")
     return message

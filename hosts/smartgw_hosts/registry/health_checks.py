@@ -8,15 +8,15 @@ from typing import Any, Self
 
 from smartgw_hosts.registry.timers import Timers, spread
 
-SPACING = 1.0
+MIN_CHECK_INTERVAL = 1.0
 """Minimum time between two challenges to an address."""
 
-ADDRESSES = 4
+MAX_ADDRESSES_PER_INTERVAL = 4
 """Maximum number of addresses per host that are challenged within the minimum interval."""
 
-MOST_BACKOFF = 30.0
+MAX_BACKOFF_SECONDS = 30.0
 
-EARLY = 0.25
+JITTER_FRACTION = 0.25
 """Re-verification runs early by up to this fraction of the interval, so that hosts that started
 together do not stay in sync.
 """
@@ -73,23 +73,23 @@ class HealthCheckSchedule:
     Several schedules may share `tickets`, so that ticket numbers stay unique.
     """
 
-    __slots__ = ("_by_host", "_by_ticket", "_plan", "_tickets")
+    __slots__ = ("_by_host", "_by_ticket", "_schedule", "_tickets")
 
     def __init__(self, tickets: CheckIds) -> None:
         self._tickets = tickets
-        self._plan = Timers()
+        self._schedule = Timers()
         self._by_host: dict[str, _Check] = {}
         self._by_ticket: dict[int, str] = {}
 
     def dump(self) -> tuple[object, ...]:
         """Return the state for `load`."""
         by_host = {host_id: check.dump() for host_id, check in self._by_host.items()}
-        return self._plan.dump(), by_host
+        return self._schedule.dump(), by_host
 
     def load(self, data: Any) -> None:
         """Restore a state from `dump`."""
         plan, by_host = data
-        self._plan.load(plan)
+        self._schedule.load(plan)
         for host_id, values in by_host.items():
             check = self._by_host[host_id] = _Check.load(values)
             if check.ticket is not None:
@@ -104,25 +104,25 @@ class HealthCheckSchedule:
         check = self._by_host.setdefault(host_id, _Check())
         if check.ticket is not None:
             return None
-        check.started = {at: when for at, when in check.started.items() if now < when + SPACING}
+        check.started = {at: when for at, when in check.started.items() if now < when + MIN_CHECK_INTERVAL}
         last = check.started.get(address)
-        if last is None and len(check.started) >= ADDRESSES:
+        if last is None and len(check.started) >= MAX_ADDRESSES_PER_INTERVAL:
             last = min(check.started.values())
         if last is not None:
-            self._plan.set(host_id, last + SPACING)
+            self._schedule.set(host_id, last + MIN_CHECK_INTERVAL)
             return None
-        self._plan.cancel(host_id)
+        self._schedule.cancel(host_id)
         check.started[address] = now
         check.ticket = self._tickets.take()
         self._by_ticket[check.ticket] = host_id
         return check.ticket
 
-    def under_way(self, host_id: str) -> bool:
+    def is_pending(self, host_id: str) -> bool:
         """Return whether a check is in progress or planned."""
         check = self._by_host.get(host_id)
-        return host_id in self._plan or (check is not None and check.ticket is not None)
+        return host_id in self._schedule or (check is not None and check.ticket is not None)
 
-    def valid(self, ticket: int) -> bool:
+    def is_valid(self, ticket: int) -> bool:
         """Return whether a verdict with this ticket would count."""
         return ticket in self._by_ticket
 
@@ -133,22 +133,22 @@ class HealthCheckSchedule:
             self._by_host[host_id].ticket = None
         return host_id
 
-    def passed(self, host_id: str, interval: float, now: float) -> None:
+    def record_success(self, host_id: str, interval: float, now: float) -> None:
         """Schedule the next check after a success: after `interval`, less some jitter."""
         check = self._by_host.setdefault(host_id, _Check())
         check.failures = 0
         check.passes += 1
-        self._plan.set(host_id, now + interval * (1 - EARLY * spread(host_id, check.passes)))
+        self._schedule.set(host_id, now + interval * (1 - JITTER_FRACTION * spread(host_id, check.passes)))
 
-    def failed(self, host_id: str, now: float) -> None:
+    def record_failure(self, host_id: str, now: float) -> None:
         """Schedule the next check after a failure, with exponential backoff."""
         check = self._by_host[host_id]
         check.failures += 1
-        self._plan.set(host_id, now + backoff(check.failures))
+        self._schedule.set(host_id, now + backoff(check.failures))
 
-    def void(self, host_id: str) -> None:
+    def cancel(self, host_id: str) -> None:
         """Cancel all checks of a host."""
-        self._plan.cancel(host_id)
+        self._schedule.cancel(host_id)
         check = self._by_host.get(host_id)
         if check is not None:
             self._by_ticket.pop(check.ticket or 0, None)
@@ -160,39 +160,39 @@ class HealthCheckSchedule:
         check = self._by_host.setdefault(host_id, _Check())
         self._by_ticket.pop(check.ticket or 0, None)
         check.ticket = None
-        self._plan.set(host_id, max(self._plan.when(host_id, now), now + SPACING))
+        self._schedule.set(host_id, max(self._schedule.when(host_id, now), now + MIN_CHECK_INTERVAL))
 
-    def succeed(self, host_id: str, other: "HealthCheckSchedule") -> None:
+    def take_over(self, host_id: str, other: "HealthCheckSchedule") -> None:
         """Take over a host's checks from `other`, which keeps only the time of its last check."""
-        self.void(host_id)
-        mine = self._by_host.pop(host_id, _Check())
+        self.cancel(host_id)
+        previous = self._by_host.pop(host_id, _Check())
         check = self._by_host[host_id] = other._by_host.pop(host_id)
-        other._by_host[host_id] = mine
+        other._by_host[host_id] = previous
         if check.ticket is not None:
             self._by_ticket[check.ticket] = other._by_ticket.pop(check.ticket)
-        if host_id in other._plan:
-            self._plan.set(host_id, other._plan.when(host_id, 0.0))
-            other._plan.cancel(host_id)
+        if host_id in other._schedule:
+            self._schedule.set(host_id, other._schedule.when(host_id, 0.0))
+            other._schedule.cancel(host_id)
 
     def forget(self, host_id: str) -> None:
         """Remove a host."""
-        self.void(host_id)
+        self.cancel(host_id)
         self._by_host.pop(host_id, None)
 
     def due(self, now: float) -> str | None:
         """Return the next host whose check is due, or None. Each is returned once."""
-        return self._plan.pop(now)
+        return self._schedule.pop(now)
 
     def any_due(self, now: float) -> bool:
         """Return whether a check is due."""
-        return self._plan.first(now) is not None
+        return self._schedule.first(now) is not None
 
-    def put_off(self, host_id: str, interval: float, now: float) -> None:
+    def postpone(self, host_id: str, interval: float, now: float) -> None:
         """Reschedule an overdue check to a time within `interval`."""
         passes = self._by_host[host_id].passes
-        self._plan.set(host_id, now + interval * spread(host_id, passes))
+        self._schedule.set(host_id, now + interval * spread(host_id, passes))
 
 
 def backoff(failures: int) -> float:
     """Return the delay in seconds after this number of consecutive failures."""
-    return min(2.0 ** min(failures - 1, 16), MOST_BACKOFF)
+    return min(2.0 ** min(failures - 1, 16), MAX_BACKOFF_SECONDS)

@@ -13,21 +13,21 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
     UNREADY_REASONS,
-    BusMessageRefused,
+    HostMessageRefused,
     Description,
     Message,
-    MessageFault,
+    RejectionReason,
     MessageKind,
     SignedMessage,
 )
 from smartgw_hosts.registry.clock import WallClock
-from smartgw_hosts.registry.grants import Grant, Grants, Host, authenticate, divide, signer
+from smartgw_hosts.registry.grants import Grant, Grants, Host, authenticate, partition_apps, signer
 from smartgw_hosts.registry.health_checks import CheckIds, HealthCheckSchedule
 from smartgw_hosts.registry.leases import Leases
 from smartgw_hosts.registry.records import (
     TRANSITIONS,
     Action,
-    AskBus,
+    PingNats,
     Event,
     HostRecord,
     HostState,
@@ -40,12 +40,12 @@ from smartgw_hosts.registry.records import (
 )
 from smartgw_hosts.registry.timers import Timers
 
-_P, _H, _U = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
+_PROVISIONAL, _HEALTHY, _UNHEALTHY = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
 
 _PARTS = ("tickets", "clock", "grants", "leases", "checks", "move_checks", "removals")
 """Attributes with a `dump` of their own."""
 
-UNHEARD_RATE = 100.0
+SILENT_HOST_CHALLENGE_RATE = 100.0
 """Maximum challenges per second to all hosts whose heartbeats a degraded NATS does not deliver."""
 RECORD_BYTES = 1024
 """Memory for a host without enrollment, in addition to its message."""
@@ -61,7 +61,7 @@ class Pool:
     def __init__(self, cluster: str, settings: PoolSettings | None = None) -> None:
         self.cluster = cluster
         self.settings = settings or PoolSettings()
-        self.counters: dict[str, int] = dict.fromkeys(MessageFault, 0)
+        self.counters: dict[str, int] = dict.fromkeys(RejectionReason, 0)
         self._hosts: dict[str, Host] = {}
         self._grants = Grants(cluster, self.settings.trust)
         self._clock = WallClock(self.settings.skew)
@@ -73,11 +73,11 @@ class Pool:
         self._move_checks = HealthCheckSchedule(self._tickets)
         self._removals = Timers()
         self._degraded = False
-        self._unheard: set[str] = set()
-        self._strangers = 0
-        self._stranger_bytes = 0
+        self._silent: set[str] = set()
+        self._unenrolled_count = 0
+        self._unenrolled_bytes = 0
         self._changed: dict[str, None] = {}
-        self._out: list[Action] = []
+        self._actions: list[Action] = []
 
     @classmethod
     def load(cls, cluster: str, settings: PoolSettings, data: Mapping[str, Any]) -> Self:
@@ -88,13 +88,13 @@ class Pool:
         pool = cls(cluster, settings)
         pool.counters = dict(data["counters"])
         pool._degraded = bool(data.get("degraded"))
-        pool._unheard = set(data.get("unheard", ()))
+        pool._silent = set(data.get("unheard", ()))
         for name in _PARTS:
             getattr(pool, f"_{name}").load(data[name])
         for host in map(Host.load, data["hosts"]):
             pool._hosts[host.record.host_id] = host
-            pool._strangers += host.cost > 0
-            pool._stranger_bytes += host.cost
+            pool._unenrolled_count += host.cost > 0
+            pool._unenrolled_bytes += host.cost
         return pool
 
     # Queries.
@@ -107,13 +107,13 @@ class Pool:
             "counters": dict(self.counters),
             "hosts": hosts,
             "degraded": self._degraded,
-            "unheard": sorted(self._unheard),
+            "unheard": sorted(self._silent),
             **parts,
         }
 
-    def unheard(self) -> list[str]:
+    def silent_hosts(self) -> list[str]:
         """Return the healthy hosts that have outlived their lease because NATS is degraded."""
-        return sorted(self._unheard)
+        return sorted(self._silent)
 
     def records(self) -> list[HostRecord]:
         """Return all hosts, oldest first."""
@@ -131,25 +131,25 @@ class Pool:
 
     def grant(self, host_id: str, key: PublicKey, now: float, wall_s: float) -> Grant:
         """Return what a host with this key may serve, or why it is not trusted."""
-        return self._grants.of(host_id, key, self._clock.guess(now, wall_s))
+        return self._grants.for_host(host_id, key, self._clock.peek(now, wall_s))
 
-    def wants(self, ticket: int) -> bool:
+    def is_ticket_valid(self, ticket: int) -> bool:
         """Return whether the verdict for a `Verify` would still count. If not, skip the check."""
-        return self._checks.valid(ticket) or self._move_checks.valid(ticket)
+        return self._checks.is_valid(ticket) or self._move_checks.is_valid(ticket)
 
     def signer(self, claims: Message, now: float, wall_ms: int) -> PublicKey | None:
         """Return the key that must have signed a message, or None if no signature would be
         valid.
         """
-        host, grant = self._look_up(claims, self._clock.guess(now, wall_ms / 1000))
+        host, grant = self._look_up(claims, self._clock.peek(now, wall_ms / 1000))
         try:
             return signer(claims, host, grant)
-        except BusMessageRefused:
+        except HostMessageRefused:
             return None
 
-    def is_news(self, claims: Message, now: float, wall_ms: int) -> bool:
+    def is_new_message(self, claims: Message, now: float, wall_ms: int) -> bool:
         """Return whether a message from an enrolled host is new, ignoring its timestamp."""
-        host, grant = self._look_up(claims, self._clock.guess(now, wall_ms / 1000))
+        host, grant = self._look_up(claims, self._clock.peek(now, wall_ms / 1000))
         if claims.description is None or not isinstance(grant, Enrollment):
             return False
         return host is None or (claims.boot, claims.sequence) > (host.record.boot, host.sequence)
@@ -157,11 +157,11 @@ class Pool:
     def idle(self, now: float, wall_s: float) -> bool:
         """Return whether `tick` would do nothing."""
         return (
-            self._grants.next_expiry(self._clock.believed(now, wall_s)) is None
+            self._grants.next_expiry(self._clock.estimate(now, wall_s)) is None
             and not self._checks.any_due(now)
             and not self._move_checks.any_due(now)
             and (self._leases.on_hold(now) or self._removals.first(now) is None)
-            and not self._leases.wants_to_ask(now)
+            and not self._leases.needs_ping(now)
         )
 
     # Inputs.
@@ -169,36 +169,36 @@ class Pool:
     def receive(self, signed: SignedMessage, now: float, wall_ms: int) -> list[Action]:
         """Process a message, or refuse it and count the reason."""
         try:
-            self._take_in(signed, now, wall_ms / 1000)
-        except BusMessageRefused as refused:
+            self._process_message(signed, now, wall_ms / 1000)
+        except HostMessageRefused as refused:
             self.counters[refused.reason] += 1
-            self._out.append(Ignored(signed.claims.host_id, refused.reason, refused.detail))
+            self._actions.append(Ignored(signed.claims.host_id, refused.reason, refused.detail))
         return self._flush()
 
-    def refuse(self, reason: MessageFault) -> None:
+    def refuse(self, reason: RejectionReason) -> None:
         """Count a message that `messages.decode` refused."""
         self.counters[reason] += 1
 
     def verdict(self, ticket: int, verdict: Verdict, now: float) -> list[Action]:
         """Process the result of a verification. Ignore an outdated ticket (2.2)."""
         if (host_id := self._checks.end(ticket)) is not None:
-            self._judge(self._hosts[host_id], verdict, now)
+            self._apply_verdict(self._hosts[host_id], verdict, now)
         elif (host_id := self._move_checks.end(ticket)) is not None:
-            self._judge_move(self._hosts[host_id], verdict, now)
+            self._apply_move_verdict(self._hosts[host_id], verdict, now)
         return self._flush()
 
     def suspect(self, host_id: str, now: float) -> list[Action]:
         """Verify a host now, because it refused a connection (3.7)."""
         host = self._hosts.get(host_id)
-        if host is not None and host.record.state is _H:
+        if host is not None and host.record.state is _HEALTHY:
             (self._check_move if host.record.pending_address else self._check)(host, now)
         return self._flush()
 
     def enroll(self, enrollments: Iterable[Enrollment], now: float, wall_s: float) -> list[Action]:
         """Replace the enrollment list. Hosts lose removed rights at once (1.4)."""
-        wall = self._clock.believed(now, wall_s)
+        wall = self._clock.estimate(now, wall_s)
         for host_id in self._grants.replace(enrollments):
-            self._reconsider(host_id, now, wall)
+            self._apply_enrollment_change(host_id, now, wall)
         return self._flush()
 
     def restore(self, hosts: Iterable[KnownHost], now: float, wall_s: float) -> list[Action]:
@@ -207,18 +207,18 @@ class Pool:
         Hosts without a valid enrollment are skipped. The others are verified before they receive
         requests, and their leases start when NATS connects (11.2).
         """
-        self._leases.bus_lost(now)
-        wall = self._clock.believed(now, wall_s)
+        self._leases.nats_lost(now)
+        wall = self._clock.estimate(now, wall_s)
         for known in hosts:
-            grant = self._grants.of(known.host_id, known.description.key, wall)
+            grant = self._grants.for_host(known.host_id, known.description.key, wall)
             if (
                 known.host_id in self._hosts
-                or isinstance(grant, MessageFault)
+                or isinstance(grant, RejectionReason)
                 or grant.key != known.description.key
             ):
                 continue
             # Any message of this boot is newer than what was stored.
-            said = Message(
+            message = Message(
                 kind=MessageKind.HEARTBEAT,
                 host_id=known.host_id,
                 boot=known.boot,
@@ -227,8 +227,8 @@ class Pool:
                 description=known.description,
             )
             try:
-                self._meet(said, known.description, grant, 0, now)
-            except BusMessageRefused as refused:
+                self._add_host(message, known.description, grant, 0, now)
+            except HostMessageRefused as refused:
                 self.counters[refused.reason] += 1
                 continue
             self._change(self._hosts[known.host_id], reason="restored")
@@ -236,9 +236,9 @@ class Pool:
 
     def tick(self, now: float, wall_s: float) -> list[Action]:
         """Process everything that is due. Call it about once a second."""
-        wall = self._clock.believed(now, wall_s)
+        wall = self._clock.estimate(now, wall_s)
         while (host_id := self._grants.expired(wall)) is not None:
-            self._reconsider(host_id, now, wall)
+            self._apply_enrollment_change(host_id, now, wall)
         while (host_id := self._checks.due(now)) is not None:
             host = self._hosts[host_id]
             if host.record.pending_address is not None and not host.record.pending_reason:
@@ -249,14 +249,14 @@ class Pool:
         while (host_id := self._move_checks.due(now)) is not None:
             self._check_move(self._hosts[host_id], now)
         if not self._leases.on_hold(now):
-            self._remove_forgotten(now)
-        if self._leases.ask(now):
-            self._out.append(AskBus())
+            self._remove_inactive(now)
+        if self._leases.start_ping(now):
+            self._actions.append(PingNats())
         return self._flush()
 
-    def bus_lost(self, now: float) -> list[Action]:
+    def nats_lost(self, now: float) -> list[Action]:
         """Keep all hosts until NATS responds again (1.7)."""
-        self._leases.bus_lost(now)
+        self._leases.nats_lost(now)
         return self._flush()
 
     def nats_degraded(self, degraded: bool, now: float) -> list[Action]:
@@ -267,19 +267,19 @@ class Pool:
         self._degraded = degraded
         return self._flush()
 
-    def bus_answered(self, asked_at: float, now: float) -> list[Action]:
+    def nats_answered(self, sent_at: float, now: float) -> list[Action]:
         """Process the reply to a PING that was sent at `sent_at` (1.7).
 
         Call this after processing all messages that arrived before the reply.
         """
-        was_away = self._leases.bus_away
-        for host_id in self._leases.bus_answered(asked_at, now):
+        was_down = self._leases.nats_down
+        for host_id in self._leases.nats_answered(sent_at, now):
             if self._degraded:
-                self._challenge_unheard(self._hosts[host_id], now)
+                self._challenge_silent_host(self._hosts[host_id], now)
                 continue
             missed = f"missed {self.settings.missed} heartbeats"
-            self._move(self._hosts[host_id], Event.LEASE_OVER, "lease_expired", now, missed)
-        if was_away and not self._leases.bus_away:
+            self._transition(self._hosts[host_id], Event.LEASE_OVER, "lease_expired", now, missed)
+        if was_down and not self._leases.nats_down:
             self._spread_overdue_checks(now)
         return self._flush()
 
@@ -300,133 +300,133 @@ class Pool:
         host = self._hosts.get(claims.host_id)
         known = host.record if host is not None else claims.description
         key = None if known is None else known.key
-        return host, self._grants.of(claims.host_id, key, wall)
+        return host, self._grants.for_host(claims.host_id, key, wall)
 
-    def _take_in(self, signed: SignedMessage, now: float, wall: float) -> None:
+    def _process_message(self, signed: SignedMessage, now: float, wall: float) -> None:
         claims = signed.claims
-        host, grant = self._look_up(claims, self._clock.believed(now, wall))
+        host, grant = self._look_up(claims, self._clock.estimate(now, wall))
         message = authenticate(signed, host, grant, self._clock, now, wall)
         if host is None:
             if message.description is not None:
-                self._meet(message, message.description, grant, signed.size, now)
+                self._add_host(message, message.description, grant, signed.size, now)
         elif message.description is not None:
-            self._hear(host, message, message.description, grant, signed.size, now)
+            self._update_host(host, message, message.description, grant, signed.size, now)
         else:
             host.sequence = message.sequence
-            host.heard = now
+            host.last_seen = now
             self._change(host, boot=message.boot)
-            self._move(host, Event.LEFT if host.trusted else Event.FORGOTTEN, "left", now)
+            self._transition(host, Event.LEFT if host.trusted else Event.FORGOTTEN, "left", now)
 
-    def _meet(
-        self, message: Message, described: Description, grant: Grant, size: int, now: float
+    def _add_host(
+        self, message: Message, description: Description, grant: Grant, size: int, now: float
     ) -> None:
         """Add a new host after its first message (1.3)."""
         trusted = isinstance(grant, Enrollment)
-        if trusted and self._grants.listed(message.host_id):
+        if trusted and self._grants.is_listed(message.host_id):
             cost = 0
-            if len(self._hosts) - self._strangers >= self.settings.max_hosts:
-                raise BusMessageRefused(
-                    MessageFault.TOO_MANY, f"{self.settings.max_hosts} hosts are known"
+            if len(self._hosts) - self._unenrolled_count >= self.settings.max_hosts:
+                raise HostMessageRefused(
+                    RejectionReason.TOO_MANY, f"{self.settings.max_hosts} hosts are known"
                 )
         else:
             cost = size + RECORD_BYTES
-            self._check_room(1, cost)
+            self._check_capacity(1, cost)
         record = HostRecord(
             host_id=message.host_id,
             boot=message.boot,
-            address=described.address,
-            key=described.key,
+            address=description.address,
+            key=description.key,
             apps=(),
             refused_apps=(),
-            weight=described.weight,
-            region=described.region,
-            version=described.version,
-            state=_P,
-            reason=str(grant) if isinstance(grant, MessageFault) else "unverified",
+            weight=description.weight,
+            region=description.region,
+            version=description.version,
+            state=_PROVISIONAL,
+            reason=str(grant) if isinstance(grant, RejectionReason) else "unverified",
             since=now,
-            http2=described.http2,
+            http2=description.http2,
         )
-        host = self._hosts[message.host_id] = Host(record, described, message.sequence)
+        host = self._hosts[message.host_id] = Host(record, description, message.sequence)
         host.trusted = trusted
         self._charge(host, cost)
         self._changed[message.host_id] = None
         self._set_apps(host, grant)
-        self._removals.set(message.host_id, self._gone_at(host))
+        self._removals.set(message.host_id, self._removal_time(host))
         if trusted:
             self._check(host, now)
 
-    def _hear(
+    def _update_host(
         self,
         host: Host,
         message: Message,
-        described: Description,
+        description: Description,
         grant: Grant,
         size: int,
         now: float,
     ) -> None:
         """Process a message of a known host."""
         record = host.record
-        anew = message.boot != record.boot or described.key != record.key
-        known = described == host.description and not anew
-        if host.cost and not known:
-            self._check_room(0, size + RECORD_BYTES - host.cost)
+        restarted = message.boot != record.boot or description.key != record.key
+        unchanged = description == host.description and not restarted
+        if host.cost and not unchanged:
+            self._check_capacity(0, size + RECORD_BYTES - host.cost)
             self._charge(host, size + RECORD_BYTES)
         host.sequence = message.sequence
-        host.heard = now
-        if record.state is _H:
-            self._unheard.discard(message.host_id)
-            self._leases.heard(message.host_id, now)
-        if not known:
-            host.description = described
+        host.last_seen = now
+        if record.state is _HEALTHY:
+            self._silent.discard(message.host_id)
+            self._leases.renew(message.host_id, now)
+        if not unchanged:
+            host.description = description
             self._change(
                 host,
                 boot=message.boot,
-                key=described.key,
-                weight=described.weight,
-                region=described.region,
-                version=described.version,
-                http2=described.http2,
+                key=description.key,
+                weight=description.weight,
+                region=description.region,
+                version=description.version,
+                http2=description.http2,
             )
             self._set_apps(host, grant)
         if isinstance(grant, Enrollment) and not host.trusted:
             self._trust(host, grant)
-        if anew:
-            self._checks.void(message.host_id)
+        if restarted:
+            self._checks.cancel(message.host_id)
             self._drop_move(host)
-        if host.trusted and not described.ready:
+        if host.trusted and not description.ready:
             self._withdraw(host, now)
-        self._place(host, described.address, now)
-        if host.trusted and described.ready:
-            self._check_if_needed(host, message.kind is MessageKind.ANNOUNCE, anew, now)
+        self._update_address(host, description.address, now)
+        if host.trusted and description.ready:
+            self._check_if_needed(host, message.kind is MessageKind.ANNOUNCE, restarted, now)
 
-    def _place(self, host: Host, address: str, now: float) -> None:
+    def _update_address(self, host: Host, address: str, now: float) -> None:
         """Record the announced address. The current one stays in use until it is verified (2.2)."""
         record = host.record
         if address == (record.pending_address or record.address):
             return
         self._drop_move(host)
-        if record.state is not _H:
+        if record.state is not _HEALTHY:
             # The old address receives no traffic, so replace it immediately.
-            self._checks.void(record.host_id)
+            self._checks.cancel(record.host_id)
             self._change(host, address=address, verified_at=None)
         elif address != record.address:
             self._change(host, pending_address=address)
             # The host may stop signing for the old address, which must not count as a failure.
             self._checks.hold(record.host_id, now)
 
-    def _check_if_needed(self, host: Host, announced: bool, anew: bool, now: float) -> None:
+    def _check_if_needed(self, host: Host, announced: bool, restarted: bool, now: float) -> None:
         """Verify a host that re-announced, restarted, changed address or is unhealthy (2.2)."""
         record = host.record
         if record.pending_address is not None:
-            if announced or anew or not self._move_checks.under_way(record.host_id):
+            if announced or restarted or not self._move_checks.is_pending(record.host_id):
                 self._check_move(host, now)
             return
-        if record.state is _H:
+        if record.state is _HEALTHY:
             # All hosts re-announce when NATS recovers, so rely on their regular checks then (1.7).
-            calm = self._leases.back_within(self.settings.reverify, now)
-            needed = anew or (announced and not calm)
+            recently_recovered = self._leases.recovered_within(self.settings.reverify, now)
+            needed = restarted or (announced and not recently_recovered)
         else:
-            needed = anew or announced or not self._checks.under_way(record.host_id)
+            needed = restarted or announced or not self._checks.is_pending(record.host_id)
         if needed:
             self._check(host, now)
 
@@ -437,53 +437,53 @@ class Pool:
         if not host.description.ready:
             self._withdraw(host, now)
         elif (ticket := self._checks.begin(record.host_id, record.address, now)) is not None:
-            self._out.append(Verify(ticket, record.host_id, record.address, record.key))
+            self._actions.append(Verify(ticket, record.host_id, record.address, record.key))
 
-    def _challenge_unheard(self, host: Host, now: float) -> None:
+    def _challenge_silent_host(self, host: Host, now: float) -> None:
         """Challenge a host in place of the heartbeat that NATS may have lost (1.7)."""
         host_id = host.record.host_id
-        self._unheard.add(host_id)
-        interval = max(self.settings.heartbeat, len(self._unheard) / UNHEARD_RATE)
+        self._silent.add(host_id)
+        interval = max(self.settings.heartbeat, len(self._silent) / SILENT_HOST_CHALLENGE_RATE)
         self._leases.defer(host_id, now + interval)
         self._check(host, now)
 
     def _may_serve(self, host: Host, now: float) -> bool:
         """Return whether a passed challenge would be enough for the host to get requests."""
-        return host.record.state is _H or self._degraded or self._leases.fresh(host.heard, now)
+        return host.record.state is _HEALTHY or self._degraded or self._leases.is_valid(host.last_seen, now)
 
     def _withdraw(self, host: Host, now: float) -> None:
         """Stop requests to a host that reports that its app is not ready (3.7)."""
         reason = host.description.unready_reason
-        self._move(host, Event.UNREADY, reason, now, UNREADY_REASONS[reason])
+        self._transition(host, Event.UNREADY, reason, now, UNREADY_REASONS[reason])
 
     def _check_move(self, host: Host, now: float) -> None:
         record, address = host.record, host.record.pending_address
         if address and (ticket := self._move_checks.begin(record.host_id, address, now)):
-            self._out.append(Verify(ticket, record.host_id, address, record.key))
+            self._actions.append(Verify(ticket, record.host_id, address, record.key))
 
-    def _judge(self, host: Host, verdict: Verdict, now: float) -> None:
+    def _apply_verdict(self, host: Host, verdict: Verdict, now: float) -> None:
         if verdict.ok:
-            self._verified(host, now)
+            self._mark_verified(host, now)
             return
         reason = f"verification: {verdict.reason}"
-        self._move(host, Event.DISPROVED, reason, now, verdict.detail)
+        self._transition(host, Event.DISPROVED, reason, now, verdict.detail)
         if host.record.pending_address is None:
-            self._checks.failed(host.record.host_id, now)
+            self._checks.record_failure(host.record.host_id, now)
         else:
             # Switch to the new address and continue its verification.
-            self._settle(host)
+            self._promote_pending_address(host)
             self._change(host, verified_at=None)
 
-    def _judge_move(self, host: Host, verdict: Verdict, now: float) -> None:
+    def _apply_move_verdict(self, host: Host, verdict: Verdict, now: float) -> None:
         """Process the verdict for a new address. Only a success affects the current address."""
         if verdict.ok:
-            self._settle(host)
-            self._verified(host, now)
+            self._promote_pending_address(host)
+            self._mark_verified(host, now)
         else:
             self._change(host, pending_reason=f"verification: {verdict.reason}")
-            self._move_checks.failed(host.record.host_id, now)
+            self._move_checks.record_failure(host.record.host_id, now)
 
-    def _verified(self, host: Host, now: float) -> None:
+    def _mark_verified(self, host: Host, now: float) -> None:
         if not self._may_serve(host, now):
             # The host responds but has been silent too long. It is checked again on its next
             # message.
@@ -491,8 +491,8 @@ class Pool:
         self._charge(host, 0)
         # This does not affect routing, so it is not reported as a change.
         host.record = replace(host.record, verified_at=now)
-        self._move(host, Event.VERIFIED, "verified", now)
-        self._checks.passed(host.record.host_id, self.settings.reverify, now)
+        self._transition(host, Event.VERIFIED, "verified", now)
+        self._checks.record_success(host.record.host_id, self.settings.reverify, now)
 
     def _spread_overdue_checks(self, now: float) -> None:
         """Spread checks that are overdue after a stall (1.7)."""
@@ -501,83 +501,83 @@ class Pool:
             overdue.append(host_id)
         for host_id in overdue:
             # Unverified hosts are left to the next tick, which processes expiries first.
-            serves = self._hosts[host_id].record.state is _H
-            self._checks.put_off(host_id, self.settings.reverify if serves else 0.0, now)
+            serves = self._hosts[host_id].record.state is _HEALTHY
+            self._checks.postpone(host_id, self.settings.reverify if serves else 0.0, now)
 
-    def _settle(self, host: Host) -> None:
+    def _promote_pending_address(self, host: Host) -> None:
         """Make the verified new address the host's only one."""
         address = host.record.pending_address
-        self._checks.succeed(host.record.host_id, self._move_checks)
+        self._checks.take_over(host.record.host_id, self._move_checks)
         self._change(host, address=address, pending_address=None, pending_reason="")
 
     def _drop_move(self, host: Host) -> None:
         if host.record.pending_address is not None:
-            self._move_checks.void(host.record.host_id)
+            self._move_checks.cancel(host.record.host_id)
             self._change(host, pending_address=None, pending_reason="")
 
     # Trust.
 
-    def _reconsider(self, host_id: str, now: float, wall: float) -> None:
+    def _apply_enrollment_change(self, host_id: str, now: float, wall: float) -> None:
         """Apply a changed or expired enrollment."""
         host = self._hosts.get(host_id)
         if host is None:
             return
         grant = self._grants.enrolled(host_id, wall)
-        if isinstance(grant, MessageFault):
+        if isinstance(grant, RejectionReason):
             if host.trusted:
                 host.trusted = False
-                self._move(host, Event.UNTRUSTED, str(grant), now)
-            elif host.record.state is _P:
+                self._transition(host, Event.UNTRUSTED, str(grant), now)
+            elif host.record.state is _PROVISIONAL:
                 self._change(host, reason=str(grant))
             self._set_apps(host, grant)
         elif grant.key == host.record.key:
             self._trust(host, grant)
-            if host.record.state is not _H and self._leases.fresh(host.heard, now):
+            if host.record.state is not _HEALTHY and self._leases.is_valid(host.last_seen, now):
                 self._check(host, now)
-        elif host.record.state is _P:
-            self._move(host, Event.FORGOTTEN, "", now)
+        elif host.record.state is _PROVISIONAL:
+            self._transition(host, Event.FORGOTTEN, "", now)
         else:
             detail = f"key {grant.key.key_id} is enrolled"
-            self._move(host, Event.UNTRUSTED, str(MessageFault.KEY_CHANGED), now, detail)
-            self._set_apps(host, MessageFault.KEY_CHANGED)
+            self._transition(host, Event.UNTRUSTED, str(RejectionReason.KEY_CHANGED), now, detail)
+            self._set_apps(host, RejectionReason.KEY_CHANGED)
 
     def _trust(self, host: Host, grant: Enrollment) -> None:
         """Apply a host's enrollment. It no longer counts towards the limits for unknown hosts."""
         host_id = host.record.host_id
         host.trusted = True
-        if self._grants.listed(host_id):
+        if self._grants.is_listed(host_id):
             self._grants.watch(host_id)
             self._charge(host, 0)
-        if host.record.state is _P:
+        if host.record.state is _PROVISIONAL:
             self._change(host, reason="unverified")
         self._set_apps(host, grant)
 
     def _set_apps(self, host: Host, grant: Grant) -> None:
-        apps, refused = divide(host.description.apps, grant)
+        apps, refused = partition_apps(host.description.apps, grant)
         if isinstance(grant, Enrollment) and refused != host.record.refused_apps:
-            self.counters[MessageFault.APP_REFUSED] += len(refused)
+            self.counters[RejectionReason.APP_REFUSED] += len(refused)
         granted = grant.apps if isinstance(grant, Enrollment) else ()
         self._change(host, apps=apps, refused_apps=refused, granted=granted)
 
-    def _check_room(self, number: int, cost: int) -> None:
+    def _check_capacity(self, number: int, cost: int) -> None:
         """Reject new unenrolled hosts once the limits are reached. Existing hosts stay (1.5)."""
         if (
-            self._strangers + number > self.settings.max_provisional
-            or self._stranger_bytes + cost > self.settings.max_provisional_bytes
+            self._unenrolled_count + number > self.settings.max_provisional
+            or self._unenrolled_bytes + cost > self.settings.max_provisional_bytes
         ):
-            raise BusMessageRefused(
-                MessageFault.TOO_MANY, f"{self._strangers} hosts are provisional"
+            raise HostMessageRefused(
+                RejectionReason.TOO_MANY, f"{self._unenrolled_count} hosts are provisional"
             )
 
     def _charge(self, host: Host, cost: int) -> None:
         """Set the bytes that a host counts toward the unenrolled-host limits; 0 removes it."""
-        self._strangers += (cost > 0) - (host.cost > 0)
-        self._stranger_bytes += cost - host.cost
+        self._unenrolled_count += (cost > 0) - (host.cost > 0)
+        self._unenrolled_bytes += cost - host.cost
         host.cost = cost
 
     # Changes.
 
-    def _move(self, host: Host, event: Event, reason: str, now: float, detail: str = "") -> None:
+    def _transition(self, host: Host, event: Event, reason: str, now: float, detail: str = "") -> None:
         """Change a host's state as TRANSITIONS defines for this event."""
         record = host.record
         state = TRANSITIONS[record.state, event]
@@ -586,33 +586,33 @@ class Pool:
             return
         since = record.since if state is record.state else now
         self._change(host, state=state, reason=reason, since=since, detail=detail)
-        if state is _H:
-            if record.host_id not in self._unheard:
-                self._leases.heard(record.host_id, host.heard)
+        if state is _HEALTHY:
+            if record.host_id not in self._silent:
+                self._leases.renew(record.host_id, host.last_seen)
             self._removals.cancel(record.host_id)
             return
-        self._unheard.discard(record.host_id)
+        self._silent.discard(record.host_id)
         self._leases.drop(record.host_id)
-        self._removals.set(record.host_id, self._gone_at(host))
+        self._removals.set(record.host_id, self._removal_time(host))
         if event is not Event.DISPROVED:
-            self._checks.void(record.host_id)
+            self._checks.cancel(record.host_id)
             self._drop_move(host)
 
-    def _remove_forgotten(self, now: float) -> None:
+    def _remove_inactive(self, now: float) -> None:
         while (host_id := self._removals.pop(now)) is not None:
             host = self._hosts[host_id]
-            gone_at = self._gone_at(host)
-            if gone_at > now:
+            remove_at = self._removal_time(host)
+            if remove_at > now:
                 # A message arrived since. The timer is updated lazily, to keep messages cheap.
-                self._removals.set(host_id, gone_at)
+                self._removals.set(host_id, remove_at)
             else:
-                self._move(host, Event.FORGOTTEN, "", now)
+                self._transition(host, Event.FORGOTTEN, "", now)
 
-    def _gone_at(self, host: Host) -> float:
+    def _removal_time(self, host: Host) -> float:
         """Return the time at which an inactive host is removed."""
-        if host.record.state is _P:
-            return host.heard + self.settings.provisional_ttl
-        return max(host.record.since, host.heard) + self.settings.unhealthy_ttl
+        if host.record.state is _PROVISIONAL:
+            return host.last_seen + self.settings.provisional_ttl
+        return max(host.record.since, host.last_seen) + self.settings.unhealthy_ttl
 
     def _forget(self, host: Host) -> None:
         host_id = host.record.host_id
@@ -636,13 +636,13 @@ class Pool:
         """Return the collected actions: one update for each changed host, then the others in
         order.
         """
-        if not self._changed and not self._out:
+        if not self._changed and not self._actions:
             return []
         actions: list[Action] = []
         for host_id in self._changed:
             host = self._hosts.get(host_id)
             actions.append(Remove(host_id) if host is None else Update(host.record))
-        actions += self._out
+        actions += self._actions
         self._changed = {}
-        self._out = []
+        self._actions = []
         return actions

@@ -5,7 +5,7 @@ from enum import StrEnum
 from typing import Literal
 
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.messages import Description, MessageFault
+from smartgw_hosts.protocol.messages import Description, RejectionReason
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +115,7 @@ class Remove:
 
 
 @dataclass(frozen=True, slots=True)
-class AskBus:
+class PingNats:
     """Send a PING to NATS, and report the reply along with the time the PING was sent."""
 
 
@@ -124,11 +124,11 @@ class Ignored:
     """A message was refused and counted. `detail` is one printable line for the log."""
 
     host_id: str
-    reason: MessageFault
+    reason: RejectionReason
     detail: str
 
 
-Action = Verify | Update | Remove | AskBus | Ignored
+Action = Verify | Update | Remove | PingNats | Ignored
 
 
 class Event(StrEnum):
@@ -143,37 +143,37 @@ class Event(StrEnum):
     FORGOTTEN = "forgotten"
 
 
-_P, _H, _U = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
+_PROVISIONAL, _HEALTHY, _UNHEALTHY = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
 
 TRANSITIONS: dict[tuple[HostState, Event], HostState | None] = {
     # The only way to become healthy. The verification is always fresh: a verdict needs a valid
     # ticket, and every transition to unhealthy either consumes the ticket (DISPROVED) or
     # invalidates all of them. After DISPROVED at an old address, the new address's ticket stays
     # valid.
-    (_P, Event.VERIFIED): _H,
-    (_H, Event.VERIFIED): _H,
-    (_U, Event.VERIFIED): _H,
+    (_PROVISIONAL, Event.VERIFIED): _HEALTHY,
+    (_HEALTHY, Event.VERIFIED): _HEALTHY,
+    (_UNHEALTHY, Event.VERIFIED): _HEALTHY,
     # Retried with backoff for as long as the host keeps sending messages.
-    (_P, Event.DISPROVED): _U,
-    (_H, Event.DISPROVED): _U,
-    (_U, Event.DISPROVED): _U,
+    (_PROVISIONAL, Event.DISPROVED): _UNHEALTHY,
+    (_HEALTHY, Event.DISPROVED): _UNHEALTHY,
+    (_UNHEALTHY, Event.DISPROVED): _UNHEALTHY,
     # The record is kept to detect replays of earlier messages, and to show the reason in the
     # status.
-    (_P, Event.LEFT): _U,
-    (_H, Event.LEFT): _U,
-    (_U, Event.LEFT): _U,
+    (_PROVISIONAL, Event.LEFT): _UNHEALTHY,
+    (_HEALTHY, Event.LEFT): _UNHEALTHY,
+    (_UNHEALTHY, Event.LEFT): _UNHEALTHY,
     # The app is not accepting connections. The host is verified again once it recovers.
-    (_P, Event.UNREADY): _U,
-    (_H, Event.UNREADY): _U,
-    (_U, Event.UNREADY): _U,
+    (_PROVISIONAL, Event.UNREADY): _UNHEALTHY,
+    (_HEALTHY, Event.UNREADY): _UNHEALTHY,
+    (_UNHEALTHY, Event.UNREADY): _UNHEALTHY,
     # Only a healthy host has a lease.
-    (_H, Event.LEASE_OVER): _U,
+    (_HEALTHY, Event.LEASE_OVER): _UNHEALTHY,
     # The enrollment was removed, expired or changed key. Routing stops immediately.
-    (_P, Event.UNTRUSTED): _U,
-    (_H, Event.UNTRUSTED): _U,
-    (_U, Event.UNTRUSTED): _U,
+    (_PROVISIONAL, Event.UNTRUSTED): _UNHEALTHY,
+    (_HEALTHY, Event.UNTRUSTED): _UNHEALTHY,
+    (_UNHEALTHY, Event.UNTRUSTED): _UNHEALTHY,
     # The host has been silent too long, or is unenrolled and either left or lost its id to an
     # enrolled key.
-    (_P, Event.FORGOTTEN): None,
-    (_U, Event.FORGOTTEN): None,
+    (_PROVISIONAL, Event.FORGOTTEN): None,
+    (_UNHEALTHY, Event.FORGOTTEN): None,
 }

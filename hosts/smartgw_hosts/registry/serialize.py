@@ -9,7 +9,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import Description
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 
-_MEMBERS = {
+_FIELD_NAMES = {
     kind: tuple(field.name for field in fields(kind))
     for kind in (HostRecord, Description, Enrollment)
 }
@@ -18,49 +18,49 @@ _NEVER = float("-inf")
 T = TypeVar("T", HostRecord, Description, Enrollment)
 
 
-def plain(value: object) -> object:
+def to_jsonable(value: object) -> object:
     """Convert a value for the JSON encoder. The functions below convert it back."""
     if isinstance(value, PublicKey):
         return value.text
     if isinstance(value, KnownHost):
         return [value.host_id, value.boot, value.description]
     if isinstance(value, HostRecord | Description | Enrollment):
-        return [getattr(value, name) for name in _MEMBERS[type(value)]]
+        return [getattr(value, name) for name in _FIELD_NAMES[type(value)]]
     raise TypeError(f"{type(value).__name__} is not recorded")
 
 
-def _of(kind: type[T], value: Any) -> T:
+def _from_json(kind: type[T], value: Any) -> T:
     """Return `value` as `kind`, converting it if it comes from JSON."""
     if isinstance(value, kind):
         return value
-    members = dict(zip(_MEMBERS[kind], value, strict=True))
-    members["key"] = PublicKey.parse(members["key"])
-    members["apps"] = tuple(members["apps"])
+    values = dict(zip(_FIELD_NAMES[kind], value, strict=True))
+    values["key"] = PublicKey.parse(values["key"])
+    values["apps"] = tuple(values["apps"])
     if kind is HostRecord:
-        members["refused_apps"] = tuple((app, reason) for app, reason in members["refused_apps"])
-        members["state"] = HostState(members["state"])
-        members["granted"] = tuple(members["granted"])
-    return kind(**members)
+        values["refused_apps"] = tuple((app, reason) for app, reason in values["refused_apps"])
+        values["state"] = HostState(values["state"])
+        values["granted"] = tuple(values["granted"])
+    return kind(**values)
 
 
-record_of = partial(_of, HostRecord)
-description_of = partial(_of, Description)
-enrollment_of = partial(_of, Enrollment)
+record_from_json = partial(_from_json, HostRecord)
+description_from_json = partial(_from_json, Description)
+enrollment_from_json = partial(_from_json, Enrollment)
 
 
-def known_of(value: Any) -> KnownHost:
+def known_host_from_json(value: Any) -> KnownHost:
     """Return a `KnownHost`, converting it if it comes from JSON."""
     if isinstance(value, KnownHost):
         return value
-    host_id, boot, described = value
-    return KnownHost(host_id, boot, description_of(described))
+    host_id, boot, description = value
+    return KnownHost(host_id, boot, description_from_json(description))
 
 
-def finite(time: float) -> float | None:
+def encode_time(time: float) -> float | None:
     """Encode a time for JSON, using None for -inf, which JSON cannot represent."""
     return None if time == _NEVER else time
 
 
-def time_of(value: float | None) -> float:
+def decode_time(value: float | None) -> float:
     """Decode a time that was encoded by `encode_time`."""
     return _NEVER if value is None else value

@@ -4,17 +4,17 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
-from smartgw_hosts.guard import DEPLOYMENT_FIELD
+from smartgw_hosts.guard import DEPLOYMENT_HEADER
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-ANY: Final = "{id}"
+ANY_DEPLOYMENT: Final = "{id}"
 """Placeholder for the deployment id in a URL template."""
-_MOST_POOLS: Final = 256
+_MAX_POOLS: Final = 256
 
 
 class DeploymentPool(AppPool):
@@ -37,33 +37,33 @@ class DeploymentPool(AppPool):
     @property
     def ready(self) -> bool:
         # The servers behind a template are unknown until they are called, so any of them may be up.
-        return self.up or ANY in self._servers or any(pool.up for pool in self._pools.values())
+        return self.up or ANY_DEPLOYMENT in self._servers or any(pool.up for pool in self._pools.values())
 
     async def watch(self) -> None:
         self.fails_fast = True
         try:
             for deployment in self._servers:
-                if deployment != ANY and deployment not in self._pools:
+                if deployment != ANY_DEPLOYMENT and deployment not in self._pools:
                     self._add(deployment)
             await super().watch()
         finally:
-            await end(*self._watches.values())
+            await cancel_and_wait(*self._watches.values())
 
-    def serving(self, request: RequestHead) -> AppPool:
-        deployment = _deployment_of(request)
+    def for_request(self, request: RequestHead) -> AppPool:
+        deployment = _requested_deployment(request)
         if deployment is None:
             return self
         return self._pools.get(deployment) or self._add(deployment)
 
     def _add(self, deployment: str) -> AppPool:
         url = self._servers.get(deployment)
-        if url is None and ANY in self._servers:
-            url = self._servers[ANY].replace(ANY, deployment)
+        if url is None and ANY_DEPLOYMENT in self._servers:
+            url = self._servers[ANY_DEPLOYMENT].replace(ANY_DEPLOYMENT, deployment)
         try:
             address = read_app_address(url or "")
         except ValueError:  # not every id is valid in a hostname
             return self
-        if len(self._pools) >= _MOST_POOLS:
+        if len(self._pools) >= _MAX_POOLS:
             for name, unused in list(self._pools.items()):
                 if not unused.in_use and name not in self._servers:
                     del self._pools[name]
@@ -74,7 +74,7 @@ class DeploymentPool(AppPool):
         if provider.check is not None or deployment in self._servers:
             # A server from the template is first seen with a request, which must not be rejected.
             if deployment not in self._servers:
-                pool.seen.set()
+                pool.first_result.set()
             pool.fails_fast = True
             pool.on_change = lambda _: self.on_change(self.ready)
             self._watches[pool] = asyncio.create_task(pool.watch(), name="sidecar-deployment")
@@ -106,23 +106,23 @@ def read_server(text: str) -> tuple[str, str]:
     """
     deployment, equals, url = text.partition("=")
     if not equals:
-        deployment, url = ANY, text
-        if ANY not in text:
-            raise ValueError(f"{text[:80]!a} must be ID=URL, or a URL with {ANY} in it")
+        deployment, url = ANY_DEPLOYMENT, text
+        if ANY_DEPLOYMENT not in text:
+            raise ValueError(f"{text[:80]!a} must be ID=URL, or a URL with {ANY_DEPLOYMENT} in it")
     else:
         check_id("deployment", deployment)
-        url = url.replace(ANY, deployment)
+        url = url.replace(ANY_DEPLOYMENT, deployment)
     try:
-        read_app_address(url.replace(ANY, "x"))
+        read_app_address(url.replace(ANY_DEPLOYMENT, "x"))
     except ValueError as error:
         raise ValueError(f"{text[:80]!a} {error}") from None
     return deployment, url
 
 
-def _deployment_of(request: RequestHead) -> str | None:
+def _requested_deployment(request: RequestHead) -> str | None:
     for line in request.lines:
         name, _, value = line.partition(b":")
-        if name.lower() == DEPLOYMENT_FIELD:
+        if name.lower() == DEPLOYMENT_HEADER:
             try:
                 return check_id("deployment", value.strip(b" \t").decode("latin-1"))
             except ValueError:

@@ -9,7 +9,7 @@ import time
 from enum import Enum, auto
 from typing import Final, Protocol, cast
 
-from smartgw_hosts.guard import FLAG, Accept, NotOwner
+from smartgw_hosts.guard import OWNER_UNKNOWN_HEADER, Accept, NotOwner
 from smartgw_hosts.http.chunked import chunk, last_chunk
 from smartgw_hosts.http.heads import (
     CHUNKED,
@@ -27,7 +27,7 @@ from smartgw_hosts.http.heads import (
     RequestHead,
     ResponseHead,
     check_partial,
-    only_lengthens,
+    only_extends_line,
     parse_request,
 )
 from smartgw_hosts.http.relay import join, reset
@@ -36,18 +36,18 @@ from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.sidecar.replies import (
     answer_challenge,
     error_body,
-    fault_lines,
-    fields_of,
+    error_headers,
+    iter_headers,
     local_reply,
 )
 from smartgw_hosts.sidecar.upstream import (
     BOUNDS,
-    BUFFER,
-    NAMES,
+    BUFFER_BYTES,
+    SIDECAR_HEADERS,
     AppConnection,
     AppPool,
-    body_of,
-    passing_trailers,
+    body_parser,
+    forwardable_trailers,
 )
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -61,7 +61,7 @@ BODY_TIMEOUT: Final = 45.0
 """Idle timeout for a request body. This and the next two timeouts exceed the gateway's defaults, so
 they normally affect only clients that are not gateways.
 """
-ANSWER_TIMEOUT: Final = 90.0
+WRITE_TIMEOUT: Final = 90.0
 """Idle timeout for writing a response once the buffers are full."""
 TUNNEL_TIMEOUT: Final = 660.0
 """Idle timeout for an upgraded or relayed connection."""
@@ -114,7 +114,7 @@ class Registry(Protocol):
     def opened(self, connection: "SidecarConnection") -> bool:
         """Add a new connection. Return False if there are too many."""
 
-    def begun(self, connection: "SidecarConnection", *, proven: bool) -> bool:
+    def on_first_request(self, connection: "SidecarConnection", *, proven: bool) -> bool:
         """Record the first request of a connection. Return False if the connection must close.
 
         `proven`: it was a valid challenge.
@@ -136,7 +136,7 @@ class SidecarConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.transport.set_write_buffer_limits(high=BUFFER)
+        self.transport.set_write_buffer_limits(high=BUFFER_BYTES)
         if not self._registry.opened(self):
             self.transport.abort()
 
@@ -149,7 +149,7 @@ class SidecarConnection(asyncio.Protocol):
         """Handle the timeout."""
         self.transport.abort()
 
-    def _tunneled(self) -> None:
+    def _refresh_tunnel_deadline(self) -> None:
         self.deadline = time.monotonic() + TUNNEL_TIMEOUT
 
 
@@ -160,18 +160,18 @@ class HttpConnection(SidecarConnection):
         super().__init__(registry)
         self._reading = Reading.HEAD
         self._writing = Writing.PENDING
-        self._begun = False  # the registry has accepted the connection's first request
-        self._at = 0  # the offset of the unprocessed input
+        self._accepted = False  # the registry has accepted the connection's first request
+        self._offset = 0  # the offset of the unprocessed input
         self._scheduled: asyncio.Handle | None = None  # continues in the next loop iteration
         self._request: RequestHead | None = None  # None between requests
         self._raw_head = b""
-        self._body = body_of(0)
+        self._body = body_parser(0)
         self._challenge = bytearray()
         self._verdict: Accept | NotOwner = Accept.SURE  # from the write guard
         self._app: AppConnection | None = None
         self._connecting: asyncio.Task[AppConnection] | None = None
         self._framing = 0  # the response body's length or framing
-        self._last = False  # no request is read after this one
+        self._close_after = False  # no request is read after this one
         # Flow control, which is independent of the two states.
         self._app_full = False
         self._client_full = False
@@ -185,7 +185,7 @@ class HttpConnection(SidecarConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._writing = Writing.CLOSED
-        self._took(len(self._input))
+        self._consume(len(self._input))
         self._drop_app()
         self._registry.lost(self)
 
@@ -213,11 +213,11 @@ class HttpConnection(SidecarConnection):
         self._client_full = True
         if self._app is not None:
             self._app.hold(True)
-        self._wait()
+        self._update_deadline()
 
     def resume_writing(self) -> None:
         self._client_full = False
-        self._wait()
+        self._update_deadline()
         if self._app is not None:
             self._app.hold(False)
         self._advance()
@@ -231,22 +231,22 @@ class HttpConnection(SidecarConnection):
             self.deadline = time.monotonic() + HEAD_TIMEOUT
         elif self._writing is Writing.DONE:
             self.deadline = time.monotonic() + LINGER
-        held, self._at = self._input[self._at :], 0
-        self._input = held + data
-        if self._request is None and len(self._input) <= BOUNDS.head and only_lengthens(held, data):
+        buffered, self._offset = self._input[self._offset :], 0
+        self._input = buffered + data
+        if self._request is None and len(self._input) <= BOUNDS.head and only_extends_line(buffered, data):
             return
-        self._wait()
+        self._update_deadline()
         if self._scheduled is None:
             self._advance()
 
-    def _wait(self) -> None:
+    def _update_deadline(self) -> None:
         """Set the current request's deadline according to which side we are waiting for."""
         responding = self._writing in (Writing.PENDING, Writing.STREAMING)
         if not responding or self._reading not in (Reading.BODY, Reading.DONE):
             return
         now = time.monotonic()
         if self._client_full:
-            self.deadline = now + ANSWER_TIMEOUT
+            self.deadline = now + WRITE_TIMEOUT
         elif not self._body.done and not self._app_full:
             self.deadline = now + BODY_TIMEOUT
         else:
@@ -264,91 +264,91 @@ class HttpConnection(SidecarConnection):
                         break
                 elif self._reading not in _IN_BODY or not self._read_body():
                     break
-        except MessageRefused as refused:
-            self._refuse(refused.status, refused.reason)
+        except MessageRefused as rejection:
+            self._refuse(rejection.status, rejection.reason)
         if self.transport.is_closing():
             return
-        if self._app_full or len(self._input) - self._at > BOUNDS.head:
+        if self._app_full or len(self._input) - self._offset > BOUNDS.head:
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
 
     def _advance_soon(self) -> None:
         if self._scheduled is None:
-            self._scheduled = asyncio.get_running_loop().call_soon(self._advance_on)
+            self._scheduled = asyncio.get_running_loop().call_soon(self._run_scheduled)
 
-    def _advance_on(self) -> None:
+    def _run_scheduled(self) -> None:
         self._scheduled = None
         self._advance()
 
-    def _took(self, end: int) -> None:
+    def _consume(self, end: int) -> None:
         """Drop the processed data up to `end`."""
-        self._at = end
+        self._offset = end
         if end == len(self._input):
             self._input = b""
-            self._at = 0
+            self._offset = 0
 
     def _read_head(self) -> bool:
         """Parse the next request head. Return whether there is more to do in this iteration."""
-        while self._input.startswith(b"\r\n", self._at):
+        while self._input.startswith(b"\r\n", self._offset):
             if self._reading is Reading.HEAD_AFTER_EMPTY_LINE:
                 raise MessageRefused(400, "more than one empty line before a request")
             self._reading = Reading.HEAD_AFTER_EMPTY_LINE
-            self._took(self._at + 2)
-        end = self._input.find(b"\r\n\r\n", self._at)
-        if end < 0 or end - self._at > BOUNDS.head:
-            check_partial(self._input[self._at :], BOUNDS)
+            self._consume(self._offset + 2)
+        end = self._input.find(b"\r\n\r\n", self._offset)
+        if end < 0 or end - self._offset > BOUNDS.head:
+            check_partial(self._input[self._offset :], BOUNDS)
             return False
-        raw = self._input[self._at : end]
-        self._took(end + 4)
-        request = parse_request(raw, NAMES, BOUNDS)
+        raw = self._input[self._offset : end]
+        self._consume(end + 4)
+        request = parse_request(raw, SIDECAR_HEADERS, BOUNDS)
         if request.method == b"CONNECT":
             raise MessageRefused(405, "CONNECT is not supported")
-        challenged = raw.split(b" ", 2)[1] == challenge.PATH
-        if not challenged and not self._begins(proven=False):
+        is_challenge = raw.split(b" ", 2)[1] == challenge.PATH
+        if not is_challenge and not self._register_first_request(proven=False):
             raise MessageRefused(503, "too many connections did not open with a challenge")
         if request.target != raw.split(b" ", 2)[1]:
             raw = _in_origin_form(raw, request)
-            request = parse_request(raw, NAMES, BOUNDS)
+            request = parse_request(raw, SIDECAR_HEADERS, BOUNDS)
         self._request = request
         self._raw_head = raw
-        self._body = body_of(request.length)
-        self._reading = Reading.CHALLENGE if challenged else Reading.BODY
+        self._body = body_parser(request.length)
+        self._reading = Reading.CHALLENGE if is_challenge else Reading.BODY
         self._writing = Writing.PENDING
-        self._last = self._registry.stopping or not request.keep_alive or request.version == HTTP_10
-        if challenged:
+        self._close_after = self._registry.stopping or not request.keep_alive or request.version == HTTP_10
+        if is_challenge:
             self._body_progress()
             return self._request is not None
         if self._registry.guard is not None:
-            self._verdict = self._registry.guard.judge(request.method.decode(), fields_of(raw))
+            self._verdict = self._registry.guard.check_request(request.method.decode(), iter_headers(raw))
         if isinstance(self._verdict, NotOwner):
-            self._answer_here(421, self._verdict.body, b": ".join(self._verdict.field))
+            self._send_local_reply(421, self._verdict.body, b": ".join(self._verdict.header))
             return False
-        self._wait()
-        pool = self._registry.pool.serving(request)
-        kept = pool.take()
-        if kept is not None:
-            self._ask(kept)
+        self._update_deadline()
+        pool = self._registry.pool.for_request(request)
+        idle_connection = pool.take()
+        if idle_connection is not None:
+            self._send_to_app(idle_connection)
         else:
             self._connecting = asyncio.create_task(pool.connect())
-            self._connecting.add_done_callback(self._connected)
+            self._connecting.add_done_callback(self._on_connected)
         return True
 
-    def _begins(self, *, proven: bool) -> bool:
+    def _register_first_request(self, *, proven: bool) -> bool:
         """Classify the connection by its first request. Return False if it must close."""
-        if not self._begun:
-            self._begun = self._registry.begun(self, proven=proven)
-        return self._begun
+        if not self._accepted:
+            self._accepted = self._registry.on_first_request(self, proven=proven)
+        return self._accepted
 
     def _read_body(self) -> bool:
         if self._app is None and self._reading is Reading.BODY:
             return False  # still connecting to the app
-        payload, end = self._body.feed_some(self._input, self._at)
-        self._took(end)
+        payload, end = self._body.feed_batch(self._input, self._offset)
+        self._consume(end)
         if self._input and not self._body.done:
             self._advance_soon()
         if self._reading is Reading.CHALLENGE:
-            self._challenge += payload[: challenge.BODY_BYTES + 1 - len(self._challenge)]
+            self._challenge += payload[: challenge.MAX_CHALLENGE_BYTES + 1 - len(self._challenge)]
         elif self._app is not None:
             self._app.send_body(payload)
         self._body_progress()
@@ -357,15 +357,15 @@ class HttpConnection(SidecarConnection):
     def _body_progress(self) -> None:
         """Finish the request if its body has ended."""
         assert self._request is not None
-        complete = self._body.done or len(self._challenge) > challenge.BODY_BYTES
+        complete = self._body.done or len(self._challenge) > challenge.MAX_CHALLENGE_BYTES
         if self._reading is Reading.CHALLENGE and complete:
             status, answer = answer_challenge(
                 self._registry.responder, self._raw_head, self._request, bytes(self._challenge)
             )
             self._challenge.clear()
-            if not self._begins(proven=status == 200):
-                self._last = True
-            self._answer_here(status, answer)
+            if not self._register_first_request(proven=status == 200):
+                self._close_after = True
+            self._send_local_reply(status, answer)
             return
         if not self._body.done:
             return
@@ -373,35 +373,35 @@ class HttpConnection(SidecarConnection):
             self._app.send_end(self._body.trailers)
         self._reading = Reading.DONE
         if self._writing is Writing.DONE:
-            self._next()
+            self._next_request()
         else:
-            self._wait()
+            self._update_deadline()
 
     # --- the app
 
-    def _ask(self, app: AppConnection) -> None:
+    def _send_to_app(self, app: AppConnection) -> None:
         assert self._request is not None
         self._app = app
-        app.ask(self, self._request, request_to_app(self._raw_head, self._request))
+        app.send_request(self, self._request, request_to_app(self._raw_head, self._request))
         if self._client_full:
             app.hold(True)
         if self._reading is Reading.BODY and self._body.done:
             self._body_progress()
 
-    def _connected(self, task: "asyncio.Task[AppConnection]") -> None:
+    def _on_connected(self, task: "asyncio.Task[AppConnection]") -> None:
         self._connecting = None
         if task.cancelled():
             return
-        fault = task.exception()
+        error = task.exception()
         if not self._active:
-            if fault is None:
+            if error is None:
                 task.result().release(clean=False)
             return
-        if fault is None:
-            self._ask(task.result())
+        if error is None:
+            self._send_to_app(task.result())
         else:
             # The app's address and the exact error go only to the log.
-            self.on_fault("app_unreachable", "the app cannot be reached", sent=False)
+            self.on_error("app_unreachable", "the app cannot be reached", sent=False)
         self._advance()
 
     def _drop_app(self, *, clean: bool = False) -> None:
@@ -416,7 +416,7 @@ class HttpConnection(SidecarConnection):
 
     def on_app_full(self, full: bool) -> None:
         self._app_full = full
-        self._wait()
+        self._update_deadline()
         self._advance()
 
     # --- responses from the app
@@ -424,8 +424,8 @@ class HttpConnection(SidecarConnection):
     def on_head(self, raw: bytes, response: ResponseHead) -> None:
         assert self._request is not None
         if response.status < 200:
-            unasked = response.status == 100 and not self._request.expect
-            if self._request.version > HTTP_10 and not unasked:
+            unsolicited = response.status == 100 and not self._request.expect
+            if self._request.version > HTTP_10 and not unsolicited:
                 self.transport.write(_response_head(raw, response, self._request))
                 if response.status == 100:
                     self._request.expect = False
@@ -433,14 +433,14 @@ class HttpConnection(SidecarConnection):
         if self._request.expect and not self._body.done:
             # The client may or may not send the body (RFC 9110 10.1.1), so later bytes are
             # ambiguous.
-            self._last = True
-        self._last = self._last or self._registry.stopping
+            self._close_after = True
+        self._close_after = self._close_after or self._registry.stopping
         self._framing = response.length
         if response.length == UNTIL_CLOSE and self._request.version > HTTP_10:
             self._framing = CHUNKED  # so that this connection outlives the app's
         self._writing = Writing.STREAMING
         unsure = self._verdict is Accept.UNSURE
-        head = _response_head(raw, response, self._request, last=self._last, flagged=unsure)
+        head = _response_head(raw, response, self._request, last=self._close_after, flagged=unsure)
         self.transport.write(head)
 
     def on_body(self, payload: bytes) -> None:
@@ -451,8 +451,8 @@ class HttpConnection(SidecarConnection):
     def on_end(self, trailers: list[bytes]) -> None:
         assert self._request is not None
         if self._framing == CHUNKED and self._request.version > HTTP_10:
-            self.transport.write(last_chunk(passing_trailers(trailers)))
-        self._over()
+            self.transport.write(last_chunk(forwardable_trailers(trailers)))
+        self._finish_response()
 
     def on_switch(self, raw: bytes, response: ResponseHead, early: bytes) -> None:
         assert self._request is not None
@@ -460,22 +460,22 @@ class HttpConnection(SidecarConnection):
         app, self._app = self._app, None
         if self._reading is not Reading.DONE:
             app.transport.abort()
-            self.on_fault(
+            self.on_error(
                 "app_malformed", "the app switched protocols before the request was complete"
             )
             return
         self.upgraded = True
         app.become_relay()
-        join(self.transport, app.transport, lambda: self._registry.lost(self), self._tunneled)
-        self._tunneled()
+        join(self.transport, app.transport, lambda: self._registry.lost(self), self._refresh_tunnel_deadline)
+        self._refresh_tunnel_deadline()
         if not self._app_full:
             self.transport.resume_reading()
         if self._input:
-            app.transport.write(self._input[self._at :])
-            self._took(len(self._input))
+            app.transport.write(self._input[self._offset :])
+            self._consume(len(self._input))
         self.transport.write(_response_head(raw, response, self._request) + early)
 
-    def on_fault(self, error: str, detail: str, *, sent: bool = True) -> None:
+    def on_error(self, error: str, detail: str, *, sent: bool = True) -> None:
         """Handle a missing, incomplete or malformed response from the app."""
         self._drop_app()
         if self._writing is Writing.DONE:
@@ -491,39 +491,39 @@ class HttpConnection(SidecarConnection):
                 self.transport.close()
             return
         else:
-            self._answer_here(502, error_body(502, error, detail), *fault_lines(error, sent=sent))
+            self._send_local_reply(502, error_body(502, error, detail), *error_headers(error, sent=sent))
         self._advance()
 
-    def _answer_here(self, status: int, body: bytes, *lines: bytes) -> None:
+    def _send_local_reply(self, status: int, body: bytes, *lines: bytes) -> None:
         assert self._request is not None
         if self._request.expect and not self._body.done:
-            self._last = True
-        if self._last:
+            self._close_after = True
+        if self._close_after:
             lines = (*lines, b"Connection: close")
         answer = local_reply(status, body, *lines)
         self.transport.write(answer[: -len(body)] if self._request.method == b"HEAD" else answer)
-        self._over()
+        self._finish_response()
 
-    def _over(self) -> None:
+    def _finish_response(self) -> None:
         """Finish the response. The rest of the request must still be read."""
         self._writing = Writing.DONE
         if self._body.done:
-            self._next()
+            self._next_request()
             return
         self.deadline = time.monotonic() + LINGER
         if self._app is None or not self._app.reusable:
             self._drop_app()
             self._reading = Reading.DISCARD
-        if self._last:
+        if self._close_after:
             self._linger()
         else:
             self._advance_soon()
 
-    def _next(self) -> None:
+    def _next_request(self) -> None:
         self._drop_app(clean=True)
         self._request = None
         self._reading = Reading.HEAD
-        if self._last:
+        if self._close_after:
             self._linger()
             return
         self.deadline = time.monotonic() + (HEAD_TIMEOUT if self._input else IDLE_TIMEOUT)
@@ -548,7 +548,7 @@ class HttpConnection(SidecarConnection):
         """
         self._drop_app()
         self._reading = Reading.LINGER
-        self._took(len(self._input))
+        self._consume(len(self._input))
         self._request = None
         self.deadline = time.monotonic() + FLUSH_TIMEOUT
         self.transport.write_eof()
@@ -559,14 +559,14 @@ def _in_origin_form(raw: bytes, request: RequestHead) -> bytes:
     """Rewrite an absolute-form request to origin-form, replacing Host (RFC 9112 3.2.2)."""
     line, *fields = raw.split(b"\r\n")
     line = b"%b %b %b" % (request.method, request.target, line.rpartition(b" ")[2])
-    others = (field for field in fields if NAMES[field.partition(b":")[0]] != HOST)
+    others = (field for field in fields if SIDECAR_HEADERS[field.partition(b":")[0]] != HOST)
     return b"\r\n".join((line, b"Host: " + request.authority, *others))
 
 
 def request_to_app(raw: bytes, request: RequestHead) -> bytes:
     """Return the request head to send to the app, without hop-by-hop headers."""
     upgrade = [b"Connection: Upgrade"] if request.upgrade else []
-    return _relayed(raw, request.lines, keep_upgrade=bool(upgrade), added=upgrade)
+    return _strip_hop_by_hop(raw, request.lines, keep_upgrade=bool(upgrade), added=upgrade)
 
 
 def _response_head(
@@ -586,8 +586,8 @@ def _response_head(
     if response.length == UNTIL_CLOSE and request.version > HTTP_10:
         added.append(b"Transfer-Encoding: chunked")
     if flagged:
-        added.append(b": ".join(FLAG))
-    return _relayed(
+        added.append(b": ".join(OWNER_UNKNOWN_HEADER))
+    return _strip_hop_by_hop(
         b"HTTP/1.1" + raw[8:],
         response.lines,
         keep_upgrade=keep_upgrade,
@@ -597,9 +597,9 @@ def _response_head(
     )
 
 
-def _relayed(
+def _strip_hop_by_hop(
     raw: bytes,
-    passed: list[bytes],
+    allowed: list[bytes],
     *,
     keep_upgrade: bool,
     added: list[bytes],
@@ -611,14 +611,14 @@ def _relayed(
     `allowed` lists, in order, the lines that the parser allows to be forwarded.
     """
     lines = raw.split(b"\r\n")
-    kept = [lines[0]]
-    place = 0
+    forwarded = [lines[0]]
+    index = 0
     for line in lines[1:]:
-        if place < len(passed) and passed[place] == line:
-            place += 1
-            kept.append(line)
+        if index < len(allowed) and allowed[index] == line:
+            index += 1
+            forwarded.append(line)
             continue
-        kind = NAMES[line.partition(b":")[0]]
+        kind = SIDECAR_HEADERS[line.partition(b":")[0]]
         if (
             kind in (PASS, DROP, CONNECTION)  # PASS here means that Connection named it
             or (kind == UPGRADE and not keep_upgrade)
@@ -626,5 +626,5 @@ def _relayed(
             or (kind == CODING and not keep_coding)
         ):
             continue
-        kept.append(line)
-    return b"\r\n".join(kept + added) + b"\r\n\r\n"
+        forwarded.append(line)
+    return b"\r\n".join(forwarded + added) + b"\r\n\r\n"

@@ -18,18 +18,18 @@ from smartgw_hosts.account_headers import (
     CREDENTIAL_HEADERS,
     is_account_response_header,
 )
-from smartgw_hosts.guard import DEPLOYMENT_FIELD, SALT_LENGTH_HEADER
+from smartgw_hosts.guard import DEPLOYMENT_HEADER, SALT_LENGTH_HEADER
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.http.syntax import is_token, name_as_read
+from smartgw_hosts.http.syntax import is_token, normalize_header_name
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.sidecar.options import AppAddress
 
-FRESH_SECONDS: Final = 1.0
+RELOAD_SECONDS: Final = 1.0
 """Interval at which header files are reread."""
-_MAX_VALUE: Final = 8_192
+_MAX_VALUE_BYTES: Final = 8_192
 _VALUE: Final = re.compile(rb"[ -~]+")
 _FRAMING: Final = (b"host", b"content-length", b"transfer-encoding", b"connection", b"upgrade")
-_PRIVATE: Final = (b"x-smartgw-", b"x-forwarded-", b"forwarded", b"x-real-ip", b"via", b"cookie")
+_PRIVATE_PREFIXES: Final = (b"x-smartgw-", b"x-forwarded-", b"forwarded", b"x-real-ip", b"via", b"cookie")
 """Prefixes of headers that reveal information about the platform and its callers."""
 _PARENT_SEGMENT: Final = re.compile(
     rb"(/|\\|%2f|%5c)(?:\.|%2e){2}(?=[/\\;#]|%2f|%5c|%3b|%00|\Z)", re.IGNORECASE
@@ -49,16 +49,16 @@ _MODEL_REQUEST: Final = re.compile(
 _log = logging.getLogger(__name__)
 
 
-def read_field(text: str) -> tuple[bytes, Path]:
+def parse_header_file(text: str) -> tuple[bytes, Path]:
     """Parse `NAME=FILE`. The ValueError omits the text, which may be the key itself."""
-    named, _, path = text.partition("=")
-    name = named.encode(errors="replace")
-    if not path or not is_token(name) or name_as_read(name) in _FRAMING:
+    name_text, _, path = text.partition("=")
+    name = name_text.encode(errors="replace")
+    if not path or not is_token(name) or normalize_header_name(name) in _FRAMING:
         raise ValueError("must be a header name and a file, such as Authorization=provider.key")
     return name, Path(path)
 
 
-class FieldFile:
+class HeaderFile:
     """A header whose value is read from a file."""
 
     def __init__(self, name: bytes, path: Path) -> None:
@@ -67,32 +67,32 @@ class FieldFile:
         self._path = path
         self._line = self._read()
         self._read_at = time.monotonic()
-        self._fault = ""
+        self._last_error = ""
 
     def line(self, now: float) -> bytes:
         """Return the header line, falling back to the last good value if the file is invalid."""
-        if now >= self._read_at + FRESH_SECONDS:
+        if now >= self._read_at + RELOAD_SECONDS:
             self._read_at = now
             try:
                 self._line = self._read()
-                self._fault = ""
+                self._last_error = ""
             except ValueError as error:
-                if self._fault != str(error):
+                if self._last_error != str(error):
                     _log.warning("%s; using its last value", error)
-                self._fault = str(error)
+                self._last_error = str(error)
         return self._line
 
     def _read(self) -> bytes:
         # Omit the path, because the user may have passed the key instead of a path.
-        which = f"the file for {self.name.decode()}"
+        label = f"the file for {self.name.decode()}"
         try:
             with self._path.open("rb") as file:
-                content = file.read(_MAX_VALUE + 1)
+                content = file.read(_MAX_VALUE_BYTES + 1)
         except OSError as error:
-            raise ValueError(f"{which} cannot be read ({error.strerror})") from None
+            raise ValueError(f"{label} cannot be read ({error.strerror})") from None
         value = content.strip()
-        if len(content) > _MAX_VALUE or not _VALUE.fullmatch(value):
-            raise ValueError(f"{which} must contain one line of ASCII, at most {_MAX_VALUE} bytes")
+        if len(content) > _MAX_VALUE_BYTES or not _VALUE.fullmatch(value):
+            raise ValueError(f"{label} must contain one line of ASCII, at most {_MAX_VALUE_BYTES} bytes")
         if self.name.lower() == b"authorization" and b" " not in value:
             value = b"Bearer " + value
         return b"%b: %b" % (self.name, value)
@@ -119,7 +119,7 @@ class Provider:
     def __init__(
         self,
         address: Address,
-        fields: Iterable[FieldFile] = (),
+        fields: Iterable[HeaderFile] = (),
         *,
         host_header: str | None = None,
         pinned_keys: Iterable[bytes] = (),
@@ -129,7 +129,7 @@ class Provider:
         cache_salt: bool | None = None,
     ) -> None:
         self._cache_salt = cache_salt
-        self._fields = {name_as_read(field.name): field for field in fields}
+        self._header_files = {normalize_header_name(field.name): field for field in fields}
         self._host_header = host_header
         self._probe_host_header = probe_host_header
         self.pinned_keys = frozenset(pinned_keys)
@@ -157,17 +157,17 @@ class Provider:
         # An https server is assumed to be a third party and learns nothing about callers. A pinned
         # key or private CA indicates the user's own app, whose logins need cookies, unless the host
         # logs in on behalf of the callers.
-        self._third_party = https and (bool(self._fields) or not self._private_trust)
+        self._third_party = https and (bool(self._header_files) or not self._private_trust)
         self._replaces_host = self._third_party or self._host_header is not None
         # Callers share the host's account there, so they may neither select nor see it.
-        self._hides_account = self._third_party and bool(self._fields)
-        self._replaced = frozenset(self._fields)
+        self._hides_account = self._third_party and bool(self._header_files)
+        self._replaced = frozenset(self._header_files)
         if self._hides_account:
             self._replaced |= ACCOUNT_REQUEST_HEADERS
-            if not CREDENTIAL_HEADERS.isdisjoint(self._fields):
+            if not CREDENTIAL_HEADERS.isdisjoint(self._header_files):
                 self._replaced |= CREDENTIAL_HEADERS
         self._sends_salt = not self._third_party if self._cache_salt is None else self._cache_salt
-        self.changes_requests = self._replaces_host or bool(self._fields or address.base_path)
+        self.changes_requests = self._replaces_host or bool(self._header_files or address.base_path)
 
     @property
     def probes_host_header(self) -> bool:
@@ -182,9 +182,9 @@ class Provider:
 
     def file_headers(self, now: float) -> list[bytes]:
         """Return the header lines whose values come from files."""
-        return [field.line(now) for field in self._fields.values()]
+        return [field.line(now) for field in self._header_files.values()]
 
-    def changed(self, head: bytes, now: float) -> bytes:
+    def rewrite_request(self, head: bytes, now: float) -> bytes:
         """Return the request head to send to the app. Input and output include the empty line."""
         if not self.changes_requests:
             return head
@@ -192,18 +192,18 @@ class Provider:
         if self._versioned_base:
             first = _without_version(first, lines)
         if self.address.base_path:
-            first = _below(self.address.base_path.encode(), first)
-        kept = [first]
+            first = _with_base_path(self.address.base_path.encode(), first)
+        forwarded = [first]
         for line in lines:
-            name = name_as_read(line.partition(b":")[0])
+            name = normalize_header_name(line.partition(b":")[0])
             if self._replaces_host and name == b"host":
-                kept.append(b"Host: " + self.own_host.encode())
+                forwarded.append(b"Host: " + self.own_host.encode())
             elif name not in self._replaced and not (
-                self._third_party and name.startswith(_PRIVATE)
+                self._third_party and name.startswith(_PRIVATE_PREFIXES)
             ):
-                kept.append(line)
-        kept += self.file_headers(now)
-        return b"\r\n".join(kept) + b"\r\n\r\n"
+                forwarded.append(line)
+        forwarded += self.file_headers(now)
+        return b"\r\n".join(forwarded) + b"\r\n\r\n"
 
     def omitted_salt(self, request: RequestHead) -> range:
         """Return the positions in a request body that have a salt which this server must not get.
@@ -218,21 +218,21 @@ class Provider:
                     return range(1, 1 + int(length))
         return range(0)
 
-    def changed_response(self, head: bytes) -> bytes:
+    def rewrite_response(self, head: bytes) -> bytes:
         """Return the response head to send to the gateway, without the empty line."""
         if not self._third_party:
             return head
         status, *lines = head.split(b"\r\n")
-        kept = [status]
+        forwarded = [status]
         for line in lines:
-            name = name_as_read(line.partition(b":")[0])
+            name = normalize_header_name(line.partition(b":")[0])
             is_hidden = self._hides_account and is_account_response_header(name)
             if name != b"set-cookie" and not is_hidden:
-                kept.append(line)
-        return b"\r\n".join(kept)
+                forwarded.append(line)
+        return b"\r\n".join(forwarded)
 
 
-def blanked(payload: bytes, offset: int, positions: range) -> bytes:
+def blank_out(payload: bytes, offset: int, positions: range) -> bytes:
     """Replace the given body positions with spaces in a payload that starts at `offset`."""
     start = max(0, positions.start - offset)
     end = min(len(payload), positions.stop - offset)
@@ -256,19 +256,19 @@ def _without_version(request_line: bytes, headers: list[bytes]) -> bytes:
     method, _, rest = request_line.partition(b" ")
     if rest.startswith(b"/v1/") and (
         _MODEL_REQUEST.match(request_line)
-        or any(line.partition(b":")[0].lower() == DEPLOYMENT_FIELD for line in headers)
+        or any(line.partition(b":")[0].lower() == DEPLOYMENT_HEADER for line in headers)
     ):
         return method + b" " + rest.removeprefix(b"/v1")
     return request_line
 
 
-def _below(base_path: bytes, request_line: bytes) -> bytes:
+def _with_base_path(base_path: bytes, request_line: bytes) -> bytes:
     """Prefix the path in a request line with `base_path`."""
     method, _, rest = request_line.partition(b" ")
     target, _, version = rest.rpartition(b" ")
     if target == b"*":
         return request_line
-    path, question, query = target.partition(b"?")
+    path, separator, query = target.partition(b"?")
     # Escaping turns `..` into an ordinary name, so that a client cannot leave the base path.
     path = _PARENT_SEGMENT.sub(rb"\1%252E%252E", b"/" + path.removeprefix(b"/"))
-    return b"%b %b %b" % (method, base_path + path + question + query, version)
+    return b"%b %b %b" % (method, base_path + path + separator + query, version)

@@ -18,14 +18,14 @@ from smartgw_hosts.sidecar.http import (
     Registry,
     SidecarConnection,
 )
-from smartgw_hosts.sidecar.replies import answer_challenge, fault_lines, local_reply
-from smartgw_hosts.sidecar.upstream import BUFFER, NAMES
+from smartgw_hosts.sidecar.replies import answer_challenge, error_headers, local_reply
+from smartgw_hosts.sidecar.upstream import BUFFER_BYTES, SIDECAR_HEADERS
 
-_OPENING: Final = b"POST " + challenge.PATH + b" HTTP/1.1\r\n"
+_CHALLENGE_REQUEST_LINE: Final = b"POST " + challenge.PATH + b" HTTP/1.1\r\n"
 _BOUNDS: Final = Bounds(head=8_192)
 
 
-class OpeningRequest(NamedTuple):
+class InitialChallenge(NamedTuple):
     """The challenge at the start of a connection. `size` is its length in bytes."""
 
     raw_head: bytes
@@ -34,26 +34,26 @@ class OpeningRequest(NamedTuple):
     size: int
 
 
-def opening_challenge(data: bytes) -> OpeningRequest | Literal[False] | None:
+def parse_initial_challenge(data: bytes) -> InitialChallenge | Literal[False] | None:
     """Return the challenge at the start of `data`.
 
     Return None if more data is needed, and False if the data is not a challenge.
     """
-    if not data.startswith(_OPENING):
-        return None if _OPENING.startswith(data) else False
+    if not data.startswith(_CHALLENGE_REQUEST_LINE):
+        return None if _CHALLENGE_REQUEST_LINE.startswith(data) else False
     end = data.find(b"\r\n\r\n")
     if not 0 <= end <= _BOUNDS.head:
         return None if len(data) <= _BOUNDS.head else False
     try:
-        request = parse_request(data[:end], NAMES, _BOUNDS)
+        request = parse_request(data[:end], SIDECAR_HEADERS, _BOUNDS)
     except MessageRefused:
         return False
-    if not 0 <= request.length <= challenge.BODY_BYTES:
+    if not 0 <= request.length <= challenge.MAX_CHALLENGE_BYTES:
         return False
     size = end + 4 + request.length
     if len(data) < size:
         return None
-    return OpeningRequest(data[:end], request, data[end + 4 : size], size)
+    return InitialChallenge(data[:end], request, data[end + 4 : size], size)
 
 
 class RawConnection(SidecarConnection):
@@ -62,7 +62,7 @@ class RawConnection(SidecarConnection):
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
         self._proven = False  # started with a valid challenge
-        self._judged = False  # we know whether it starts with a challenge
+        self._classified = False  # we know whether it starts with a challenge
         self._ended = False  # the gateway has closed its sending side
         self._refused = False  # further input is discarded
         self._task: asyncio.Task[None] | None = None
@@ -79,17 +79,17 @@ class RawConnection(SidecarConnection):
     def data_received(self, data: bytes) -> None:
         if self._refused:
             return
-        if not self._judged and not self._input:
+        if not self._classified and not self._input:
             self.deadline = time.monotonic() + HEAD_TIMEOUT
         self._input += data
-        if not self._judged:
-            opening = opening_challenge(self._input)
-            if opening is None:
+        if not self._classified:
+            initial = parse_initial_challenge(self._input)
+            if initial is None:
                 return
-            self._judged = True
-            if opening:
-                self._input = self._input[opening.size :]
-                self._answer(opening)
+            self._classified = True
+            if initial:
+                self._input = self._input[initial.size :]
+                self._answer(initial)
         if self._input and not self.transport.is_closing():
             self._relay()
 
@@ -101,12 +101,12 @@ class RawConnection(SidecarConnection):
             self._relay()  # an incomplete challenge is relayed as ordinary data
         return bool(self._input)
 
-    def _answer(self, opening: OpeningRequest) -> None:
+    def _answer(self, initial: InitialChallenge) -> None:
         status, answer = answer_challenge(
-            self._registry.responder, opening.raw_head, opening.request, opening.body
+            self._registry.responder, initial.raw_head, initial.request, initial.body
         )
-        self._proven = status == 200 and self._registry.begun(self, proven=True)
-        last = self._registry.stopping or not opening.request.keep_alive
+        self._proven = status == 200 and self._registry.on_first_request(self, proven=True)
+        last = self._registry.stopping or not initial.request.keep_alive
         self.transport.write(local_reply(status, answer, *([b"Connection: close"] if last else [])))
         self.deadline = time.monotonic() + IDLE_TIMEOUT
         if last:
@@ -114,10 +114,10 @@ class RawConnection(SidecarConnection):
 
     def _relay(self) -> None:
         if self._task is None:
-            if not self._proven and not self._registry.begun(self, proven=False):
+            if not self._proven and not self._registry.on_first_request(self, proven=False):
                 reset(self.transport)
                 return
-            self._tunneled()
+            self._refresh_tunnel_deadline()
             self.transport.pause_reading()
             self._task = asyncio.create_task(self._connect())
 
@@ -134,12 +134,12 @@ class RawConnection(SidecarConnection):
         if self.transport.is_closing():
             upstream.abort()
             return
-        upstream.set_write_buffer_limits(high=BUFFER)
+        upstream.set_write_buffer_limits(high=BUFFER_BYTES)
         join(
             self.transport,
             upstream,
             lambda: self._registry.lost(self),
-            self._tunneled,
+            self._refresh_tunnel_deadline,
             first_ended=self._ended,
         )
         self.transport.resume_reading()
@@ -160,7 +160,7 @@ class RawConnection(SidecarConnection):
             return
         self._refused = True
         self._input = b""
-        lines = fault_lines("app_unreachable", sent=False)
+        lines = error_headers("app_unreachable", sent=False)
         answer = local_reply(502, b"", *lines, b"Connection: close")
         self.transport.write(answer)
         # Closing with unread bytes would send a reset that could overtake the response (RFC 9112

@@ -9,11 +9,11 @@ from typing import Final
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 
-ANSWER_FIELD: Final = b"x-smartgw-answer"
+LOCAL_REPLY_HEADER: Final = b"x-smartgw-answer"
 """Header that marks a sidecar-generated response, with the reason and how much of the request
 reached the app. Gateways accept it from verified hosts and then remove it.
 """
-FAULTS: Final = {
+APP_ERRORS: Final = {
     "app_unreachable": (b"connection_refused", b"upstream_refused"),
     "app_closed": (b"connection_terminated", b"upstream_reset"),
     "app_malformed": (b"http_protocol_error", b"upstream_malformed"),
@@ -28,14 +28,14 @@ def answer_challenge(
     return responder.answer(
         request.method,
         raw_head.split(b" ", 2)[1],
-        list(fields_of(raw_head)),
+        list(iter_headers(raw_head)),
         body,
         time.monotonic(),
         time.time_ns() // 1_000_000,
     )
 
 
-def fields_of(raw_head: bytes) -> Iterator[tuple[bytes, bytes]]:
+def iter_headers(raw_head: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield each header's name and value exactly as received."""
     for line in raw_head.split(b"\r\n")[1:]:
         name, _, value = line.partition(b":")
@@ -57,11 +57,11 @@ def error_body(status: int, reason: str, message: str) -> bytes:
     return json.dumps({"error": error}).encode() + b"\n"
 
 
-def fault_lines(fault: str, *, sent: bool) -> tuple[bytes, bytes]:
+def error_headers(error: str, *, sent: bool) -> tuple[bytes, bytes]:
     """Return the 502 headers that describe the app's failure.
 
     `sent` says whether the request was sent to the app.
     """
-    kind, reason = FAULTS[fault]
-    told = b"%b: failed=%b; sent=%b" % (ANSWER_FIELD, reason, b"full" if sent else b"none")
-    return b"Proxy-Status: smartgw-host; error=" + kind, told
+    kind, reason = APP_ERRORS[error]
+    marker = b"%b: failed=%b; sent=%b" % (LOCAL_REPLY_HEADER, reason, b"full" if sent else b"none")
+    return b"Proxy-Status: smartgw-host; error=" + kind, marker

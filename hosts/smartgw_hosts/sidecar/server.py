@@ -26,7 +26,7 @@ from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     UPGRADED_TIMEOUT,
     check_shutdown_timeout,
-    end,
+    cancel_and_wait,
     wait_at_most,
 )
 from smartgw_hosts.write_guard import WriteGuard
@@ -40,10 +40,10 @@ class ConnectionSlots(Generic[T]):
     `is_idle` returns whether a connection can be closed without losing a request.
     """
 
-    __slots__ = ("_addresses", "_gateways", "_is_idle", "_most", "_new", "_others", "_proven")
+    __slots__ = ("_addresses", "_gateways", "_is_idle", "_limit", "_new", "_others", "_proven")
 
-    def __init__(self, most: int, is_idle: Callable[[T], bool]) -> None:
-        self._most = most
+    def __init__(self, limit: int, is_idle: Callable[[T], bool]) -> None:
+        self._limit = limit
         self._is_idle = is_idle
         # Connections in arrival order, mapped to their addresses.
         self._new: dict[T, str] = {}
@@ -60,66 +60,66 @@ class ConnectionSlots(Generic[T]):
         """Return all connections."""
         return [*self._new, *self._others, *self._proven]
 
-    def enter(self, one: T, address: str) -> tuple[bool, T | None]:
+    def enter(self, connection: T, address: str) -> tuple[bool, T | None]:
         """Add a new connection. Return whether it was admitted, and the connection to evict."""
-        if self._addresses[address] >= max(1, self._most // 4):
+        if self._addresses[address] >= max(1, self._limit // 4):
             return False, None
-        gone = None
-        if len(self) >= self._most:
-            gone = next(iter(self._new), None)
-            if gone is None:
-                gone = self._surplus()
-            if gone is None:
+        evicted = None
+        if len(self) >= self._limit:
+            evicted = next(iter(self._new), None)
+            if evicted is None:
+                evicted = self._eviction_candidate()
+            if evicted is None:
                 return False, None
-            self.leave(gone)
-        self._new[one] = address
+            self.leave(evicted)
+        self._new[connection] = address
         self._addresses[address] += 1
-        return True, gone
+        return True, evicted
 
-    def opened(self, one: T, *, proven: bool) -> bool:
+    def opened(self, connection: T, *, proven: bool) -> bool:
         """Record the first request. Return False if the connection must close."""
-        if one not in self._new:
-            return one in self._others or one in self._proven
+        if connection not in self._new:
+            return connection in self._others or connection in self._proven
         if proven:
-            address = self._new[one]
-            self.leave(one)
-            self._proven[one] = address
+            address = self._new[connection]
+            self.leave(connection)
+            self._proven[connection] = address
             self._gateways[address] += 1
             return True
-        if len(self._others) >= max(1, self._most // 2):
+        if len(self._others) >= max(1, self._limit // 2):
             return False
-        self._others[one] = self._new.pop(one)
+        self._others[connection] = self._new.pop(connection)
         return True
 
-    def leave(self, one: T) -> None:
+    def leave(self, connection: T) -> None:
         """Remove a closed connection. Unknown connections are ignored."""
-        for places, counts in (
+        for slots, counts in (
             (self._new, self._addresses),
             (self._others, self._addresses),
             (self._proven, self._gateways),
         ):
-            address = places.pop(one, None)
+            address = slots.pop(connection, None)
             if address is not None:
                 counts[address] -= 1
                 if not counts[address]:
                     del counts[address]
 
-    def _surplus(self) -> T | None:
+    def _eviction_candidate(self) -> T | None:
         """Return an idle connection from the address with the most proven connections."""
-        most = max(self._gateways, key=self._gateways.__getitem__, default=None)
-        some = (one for one, address in self._proven.items() if address == most)
-        return next(filter(self._is_idle, some), None)
+        busiest = max(self._gateways, key=self._gateways.__getitem__, default=None)
+        candidates = (connection for connection, address in self._proven.items() if address == busiest)
+        return next(filter(self._is_idle, candidates), None)
 
 
-CONNECTIONS: Final = 50_000
+MAX_CONNECTIONS: Final = 50_000
 """Maximum concurrent connections. The limit is lower if file descriptors are scarce, because each
 connection may need another to the app.
 """
 RESERVE_FILES: Final = 32
-SETTLE: Final = 0.5
+LEAVE_DELAY_SECONDS: Final = 0.5
 """Time for gateways to receive the leave message before their idle connections are closed."""
 BACKLOG: Final = 1024
-FIRST_LOOK: Final = 0.5
+FIRST_CHECK_TIMEOUT: Final = 0.5
 """How long startup waits for the first check of the app."""
 
 _log = logging.getLogger(__name__)
@@ -168,9 +168,9 @@ class Sidecar:
         self._raw = raw or http2
         if connections is None:
             files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-            connections = max(1, min(CONNECTIONS, (files - RESERVE_FILES) // 2))
-        self._places: ConnectionSlots[SidecarConnection] = ConnectionSlots(
-            connections, lambda one: one.idle
+            connections = max(1, min(MAX_CONNECTIONS, (files - RESERVE_FILES) // 2))
+        self._slots: ConnectionSlots[SidecarConnection] = ConnectionSlots(
+            connections, lambda connection: connection.idle
         )
         self._empty = asyncio.Event()
         self._listener: asyncio.Server | None = None
@@ -186,17 +186,17 @@ class Sidecar:
     @property
     def connections(self) -> int:
         """The number of connections from gateways."""
-        return len(self._places)
+        return len(self._slots)
 
     async def start(self) -> None:
         """Start to listen. Raises OSError if the address cannot be used."""
         kind = RawConnection if self._raw else HttpConnection
         loop, listen = asyncio.get_running_loop(), self._listen
         if isinstance(listen, socket.socket):
-            made = loop.create_server(lambda: kind(self), sock=listen, backlog=BACKLOG)
+            starting = loop.create_server(lambda: kind(self), sock=listen, backlog=BACKLOG)
         else:
-            made = loop.create_server(lambda: kind(self), *listen, backlog=BACKLOG)
-        self._listener = await made
+            starting = loop.create_server(lambda: kind(self), *listen, backlog=BACKLOG)
+        self._listener = await starting
         for listening in self._listener.sockets:
             # Accepted sockets inherit both options: keepalive detects a vanished gateway, and
             # TCP_NODELAY avoids 40 ms delayed-ACK stalls. asyncio sets TCP_NODELAY itself, but not
@@ -208,7 +208,7 @@ class Sidecar:
             self.pool.on_change = self._on_app
             self._loops.append(asyncio.create_task(self.pool.watch(), name="sidecar-app"))
             # Wait so that the first announcement reports the app's actual state.
-            await wait_at_most(self.pool.seen, FIRST_LOOK)
+            await wait_at_most(self.pool.first_result, FIRST_CHECK_TIMEOUT)
 
     async def stop(self, grace: float | None = None) -> None:
         """Stop accepting, finish requests, and abort those that take too long.
@@ -224,10 +224,10 @@ class Sidecar:
             self._listener.close()
         try:
             async with asyncio.timeout(grace):
-                if self._places:
-                    await asyncio.sleep(SETTLE)
-                while self._places:
-                    for connection in self._places.all():
+                if self._slots:
+                    await asyncio.sleep(LEAVE_DELAY_SECONDS)
+                while self._slots:
+                    for connection in self._slots.all():
                         if connection.idle:
                             connection.transport.close()
                         elif connection.upgraded and time.monotonic() >= upgraded_until:
@@ -236,12 +236,12 @@ class Sidecar:
                     await wait_at_most(self._empty, 0.1)
         except TimeoutError:
             pass
-        if self._places:
-            _log.warning("%d connections were aborted after %g s", len(self._places), grace)
-        for connection in self._places.all():
+        if self._slots:
+            _log.warning("%d connections were aborted after %g s", len(self._slots), grace)
+        for connection in self._slots.all():
             connection.transport.abort()
         self.pool.close()
-        await end(*self._loops)
+        await cancel_and_wait(*self._loops)
         await asyncio.sleep(0)  # the transports' last callbacks
 
     async def __aenter__(self) -> Self:
@@ -258,23 +258,23 @@ class Sidecar:
 
     def opened(self, connection: SidecarConnection) -> bool:
         peer = connection.transport.get_extra_info("peername")
-        has_place, gone = self._places.enter(connection, peer[0] if peer else "")
-        if gone is not None:
-            gone.transport.abort()
-        return has_place
+        admitted, evicted = self._slots.enter(connection, peer[0] if peer else "")
+        if evicted is not None:
+            evicted.transport.abort()
+        return admitted
 
-    def begun(self, connection: SidecarConnection, *, proven: bool) -> bool:
-        return self._places.opened(connection, proven=proven)
+    def on_first_request(self, connection: SidecarConnection, *, proven: bool) -> bool:
+        return self._slots.opened(connection, proven=proven)
 
     def lost(self, connection: SidecarConnection) -> None:
-        self._places.leave(connection)
-        if not self._places:
+        self._slots.leave(connection)
+        if not self._slots:
             self._empty.set()
 
     def sweep(self) -> None:
         """Close all connections whose deadline has passed."""
         now = time.monotonic()
-        for connection in self._places.all():
+        for connection in self._slots.all():
             if connection.deadline <= now:
                 connection.expire()
         self.pool.prune()

@@ -17,7 +17,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
-from smartgw_hosts.guard import FLAG, OWNER_FIELD, SAFE_METHODS
+from smartgw_hosts.guard import OWNER_UNKNOWN_HEADER, OWNER_HEADER, SAFE_METHODS
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
@@ -27,7 +27,7 @@ from smartgw_hosts.http.heads import (
     PASS,
     UNTIL_CLOSE,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -39,8 +39,8 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.sidecar.options import format_pinned_key
-from smartgw_hosts.sidecar.provider import Provider, blanked
-from smartgw_hosts.sidecar.replies import ANSWER_FIELD
+from smartgw_hosts.sidecar.provider import Provider, blank_out
+from smartgw_hosts.sidecar.replies import LOCAL_REPLY_HEADER
 from smartgw_hosts.tasks import wait_at_most
 
 CHECK_TIMEOUT: Final = 3.0
@@ -86,8 +86,8 @@ async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Respons
     try:
         transport.write(b"\r\n".join(lines) + b"\r\n\r\n")
         async with asyncio.timeout(CHECK_TIMEOUT):
-            while found := _STATUS.match(head := await reader.readuntil(b"\r\n\r\n")):
-                if (status := int(found[1])) >= 200:
+            while match := _STATUS.match(head := await reader.readuntil(b"\r\n\r\n")):
+                if (status := int(match[1])) >= 200:
                     redirect = _LOCAL_REDIRECT.search(head) if 300 <= status < 400 else None
                     return _Response(status, redirect[1].decode() if redirect else "")
     except TimeoutError:
@@ -155,12 +155,12 @@ IDLE_TIMEOUT: Final = 1.5
 timeout, because a request that races with the server's close is lost, and local connections are
 cheap.
 """
-IDLE_CONNECTIONS: Final = 64
-LOOK: Final = 5.0
+MAX_IDLE_CONNECTIONS: Final = 64
+CONNECT_PROBE_INTERVAL: Final = 5.0
 """Interval between connection probes when no new connections have been made."""
-LOOK_AWAY: Final = 0.1
+DOWN_PROBE_INTERVAL: Final = 0.1
 """Probe interval while the app is down, short so that recovery is noticed quickly."""
-FAR: Final = 10
+REMOTE_PROBE_FACTOR: Final = 10
 """Multiplier for both probe intervals with TLS upstreams, to avoid loading a provider."""
 CHECK_INTERVAL: Final = 2.0
 """Seconds from the start of one health check to the start of the next."""
@@ -168,9 +168,9 @@ CHECK_STREAK: Final = 2
 """Consecutive check results that change the app's state, as for URLs in rules (contract 15.10)."""
 PROBE_INTERVAL: Final = 60.0
 """Minimum seconds between two tests of whether the app rejects a Host header."""
-HEADS: Final = 16
+MAX_HEADS_PER_ITERATION: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
-BUFFER: Final = 65_536
+BUFFER_BYTES: Final = 65_536
 """Write buffer size at which reading from the other side pauses."""
 
 _EVENT_STREAM: Final = re.compile(rb"\r\ncontent-type:[ \t]*text/event-stream", re.IGNORECASE)
@@ -178,7 +178,7 @@ _EVENT_STREAM: Final = re.compile(rb"\r\ncontent-type:[ \t]*text/event-stream", 
 BOUNDS: Final = Bounds(head=65_536, fields=200, field_line=32_768, target=16_384)
 """Twice the gateway's limits, because the gateway adds its own headers to each request."""
 
-TRUST_REMEDY: Final = (
+UNTRUSTED_CERTIFICATE_FIX: Final = (
     "pin its key with --upstream-key (--check prints the value), or, if the certificate is for "
     "the hostname in the URL, name its CA with --upstream-ca"
 )
@@ -186,23 +186,23 @@ TRUST_REMEDY: Final = (
 _log = logging.getLogger(__name__)
 _P = TypeVar("_P", bound=asyncio.Protocol)
 
-_DROPPED = frozenset((b"keep-alive", b"proxy-connection", OWNER_FIELD, FLAG[0], ANSWER_FIELD))
+_DROPPED = frozenset((b"keep-alive", b"proxy-connection", OWNER_HEADER, OWNER_UNKNOWN_HEADER[0], LOCAL_REPLY_HEADER))
 _READS = frozenset(method.encode() for method in SAFE_METHODS)
 # Local resource exhaustion errors, which say nothing about the app's health.
-_OWN_FAULTS = frozenset(
+_LOCAL_ERRNOS = frozenset(
     (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EAGAIN)
 )
 
 
-NAMES: Final = FieldNames(lambda name: DROP if name in _DROPPED else PASS)
+SIDECAR_HEADERS: Final = HeaderClassifier(lambda name: DROP if name in _DROPPED else PASS)
 """The sidecar forwards all headers except hop-by-hop headers (RFC 9110 7.6.1) and the write guard's
 headers.
 """
 
 
-def passing_trailers(lines: list[bytes]) -> list[bytes]:
+def forwardable_trailers(lines: list[bytes]) -> list[bytes]:
     """Filter out trailers that affect framing, routing or the connection (RFC 9110 6.5.1)."""
-    return [line for line in lines if NAMES[line.partition(b":")[0]] == PASS]
+    return [line for line in lines if SIDECAR_HEADERS[line.partition(b":")[0]] == PASS]
 
 
 class Body(Protocol):
@@ -211,30 +211,30 @@ class Body(Protocol):
     done: bool
     trailers: list[bytes]
 
-    def feed_some(self, data: bytes, start: int = 0) -> tuple[bytes, int]: ...
+    def feed_batch(self, data: bytes, start: int = 0) -> tuple[bytes, int]: ...
 
 
 class CountedBody:
     """A body of known length, or with `UNTIL_CLOSE` one that ends with the connection."""
 
-    __slots__ = ("_left", "done", "trailers")
+    __slots__ = ("_remaining", "done", "trailers")
 
     def __init__(self, length: int) -> None:
-        self._left = length
+        self._remaining = length
         self.done = length == 0
         self.trailers: list[bytes] = []
 
-    def feed_some(self, data: bytes, start: int = 0) -> tuple[bytes, int]:
+    def feed_batch(self, data: bytes, start: int = 0) -> tuple[bytes, int]:
         """Return the payload from `start`, and the index after it."""
-        if self._left == UNTIL_CLOSE:
+        if self._remaining == UNTIL_CLOSE:
             return data[start:], len(data)
-        payload = data[start : start + self._left]
-        self._left -= len(payload)
-        self.done = self._left == 0
+        payload = data[start : start + self._remaining]
+        self._remaining -= len(payload)
+        self.done = self._remaining == 0
         return payload, start + len(payload)
 
 
-def body_of(length: int) -> Body:
+def body_parser(length: int) -> Body:
     """Return the parser for a body with this `length` of a request or response head."""
     return ChunkedBody(BOUNDS) if length == CHUNKED else CountedBody(length)
 
@@ -246,7 +246,7 @@ class Client(Protocol):
     def on_body(self, payload: bytes) -> None: ...
     def on_end(self, trailers: list[bytes]) -> None: ...
     def on_switch(self, raw: bytes, response: ResponseHead, early: bytes) -> None: ...
-    def on_fault(self, error: str, detail: str, *, sent: bool = True) -> None: ...
+    def on_error(self, error: str, detail: str, *, sent: bool = True) -> None: ...
     def on_app_full(self, full: bool) -> None: ...
 
 
@@ -265,16 +265,16 @@ class AppConnection(asyncio.Protocol):
         self._client: Client | None = None
         self._request: RequestHead | None = None
         self._input = b""
-        self._at = 0  # offset of the unprocessed input
-        self._later = False  # reading continues in the next loop iteration
-        self._held = False  # the client is applying back-pressure
+        self._offset = 0  # offset of the unprocessed input
+        self._read_scheduled = False  # reading continues in the next loop iteration
+        self._paused = False  # the client is applying back-pressure
         self._body: Body | None = None
         self._until_close = False
         self._keep_alive = False
         self._private = False  # the app may have logged this connection in as one client
         self._salt = range(0)  # the positions in the request body to overwrite
         self._body_sent = 0
-        self._spoke = False  # data has arrived since the last request
+        self._received_data = False  # data has arrived since the last request
         self.reusable = False
         self.idle_since = 0.0
         self._poll: select.poll | None = None
@@ -293,25 +293,25 @@ class AppConnection(asyncio.Protocol):
             self._poll.register(number, select.POLLIN | select.POLLRDHUP)
         return not self._poll.poll(0)
 
-    def ask(self, client: Client, request: RequestHead, head: bytes) -> None:
+    def send_request(self, client: Client, request: RequestHead, head: bytes) -> None:
         """Send a request head. The response goes to `client`."""
         self._client = client
         self._request = request
         self._body = None
         self._until_close = False
-        self._spoke = False
+        self._received_data = False
         self.reusable = False
         self._private = authenticates_connection(head)
         provider = self._pool.provider
         self._salt = range(0) if provider is None else provider.omitted_salt(request)
         self._body_sent = 0
-        self.transport.write(head if provider is None else provider.changed(head, time.monotonic()))
+        self.transport.write(head if provider is None else provider.rewrite_request(head, time.monotonic()))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
         if payload and self._request is not None:
             if self._body_sent < self._salt.stop:
-                payload = blanked(payload, self._body_sent, self._salt)
+                payload = blank_out(payload, self._body_sent, self._salt)
                 self._body_sent += len(payload)
             chunked = self._request.length == CHUNKED
             self.transport.write(chunk(payload) if chunked else payload)
@@ -319,13 +319,13 @@ class AppConnection(asyncio.Protocol):
     def send_end(self, trailers: list[bytes]) -> None:
         """End the request body."""
         if self._request is not None and self._request.length == CHUNKED:
-            self.transport.write(last_chunk(passing_trailers(trailers)))
+            self.transport.write(last_chunk(forwardable_trailers(trailers)))
 
     def release(self, *, clean: bool) -> None:
         """Detach the client, and pool the connection if the exchange was `clean` and complete."""
         self._client = None
-        taken = not self.transport.is_closing() and self.transport.get_write_buffer_size() == 0
-        if clean and self.reusable and taken and not self._private:
+        flushed = not self.transport.is_closing() and self.transport.get_write_buffer_size() == 0
+        if clean and self.reusable and flushed and not self._private:
             self.hold(False)
             self._pool.keep(self)
         else:
@@ -337,15 +337,15 @@ class AppConnection(asyncio.Protocol):
 
     def hold(self, held: bool) -> None:
         """Pause or resume reading the response."""
-        self._held = held
-        if held or self._later:
+        self._paused = held
+        if held or self._read_scheduled:
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.transport.set_write_buffer_limits(high=BUFFER)
+        self.transport.set_write_buffer_limits(high=BUFFER_BYTES)
         self._pool.opened(self)
 
     def data_received(self, data: bytes) -> None:
@@ -355,10 +355,10 @@ class AppConnection(asyncio.Protocol):
             if self._client is None:
                 self.transport.abort()
             return
-        self._spoke = True
-        self._input = self._input[self._at :] + data if self._input else data
-        self._at = 0
-        if not self._later:
+        self._received_data = True
+        self._input = self._input[self._offset :] + data if self._input else data
+        self._offset = 0
+        if not self._read_scheduled:
             self._read()
 
     def _read(self) -> None:
@@ -366,10 +366,10 @@ class AppConnection(asyncio.Protocol):
         heads = 0
         try:
             while self._input and self._client is not None and not self.reusable:
-                if heads == HEADS or (self._body is not None and not self._read_body()):
-                    self._later = True
-                    self.hold(self._held)
-                    asyncio.get_running_loop().call_soon(self._read_on)
+                if heads == MAX_HEADS_PER_ITERATION or (self._body is not None and not self._read_body()):
+                    self._read_scheduled = True
+                    self.hold(self._paused)
+                    asyncio.get_running_loop().call_soon(self._resume_read)
                     break
                 if self._body is None:
                     heads += 1
@@ -379,50 +379,50 @@ class AppConnection(asyncio.Protocol):
             self._fail("app_malformed", f"invalid response from the app: {refused.reason}")
         if self.reusable and self._input:
             self.reusable = False
-            self._took(len(self._input))
+            self._consume(len(self._input))
 
-    def _read_on(self) -> None:
-        if self._later:
-            self._later = False
+    def _resume_read(self) -> None:
+        if self._read_scheduled:
+            self._read_scheduled = False
             if self._client is not None:
-                self.hold(self._held)
+                self.hold(self._paused)
                 self._read()
 
-    def _took(self, end: int) -> None:
+    def _consume(self, end: int) -> None:
         """Drop the processed data up to `end`."""
-        self._at = end
+        self._offset = end
         if end == len(self._input):
             self._input = b""
-            self._at = 0
+            self._offset = 0
 
     def _read_head(self) -> bool:
-        end = self._input.find(b"\r\n\r\n", self._at)
-        if (end if end >= 0 else len(self._input)) - self._at > BOUNDS.head:
+        end = self._input.find(b"\r\n\r\n", self._offset)
+        if (end if end >= 0 else len(self._input)) - self._offset > BOUNDS.head:
             raise MessageRefused(502, f"the head is longer than {BOUNDS.head} bytes")
         if end < 0:
-            if not b"HTTP/1.".startswith(self._input[self._at : self._at + 7]):
+            if not b"HTTP/1.".startswith(self._input[self._offset : self._offset + 7]):
                 raise MessageRefused(502, "the response does not start with HTTP/1")
             return False
         assert self._client is not None
         assert self._request is not None
-        raw = self._input[self._at : end]
-        self._took(end + 4)
-        response = parse_response(raw, NAMES, BOUNDS, self._request.method)
+        raw = self._input[self._offset : end]
+        self._consume(end + 4)
+        response = parse_response(raw, SIDECAR_HEADERS, BOUNDS, self._request.method)
         raw = repair_headers(raw) or raw
         provider = self._pool.provider
-        if provider is not None and (changed := provider.changed_response(raw)) != raw:
+        if provider is not None and (changed := provider.rewrite_response(raw)) != raw:
             raw = changed
-            response = parse_response(raw, NAMES, BOUNDS, self._request.method)
+            response = parse_response(raw, SIDECAR_HEADERS, BOUNDS, self._request.method)
         if response.status == 101:
             if not self._request.upgrade or not response.upgrade:
                 raise MessageRefused(502, "the app switched protocols without an upgrade request")
             client, self._client = self._client, None
-            client.on_switch(raw, response, self._input[self._at :])
+            client.on_switch(raw, response, self._input[self._offset :])
             return False
         if response.status in HOST_REJECTIONS:
             self._pool.suspect_host_header(self._request.authority.decode("latin-1"))
         if response.status >= 200:
-            self._body = body_of(response.length)
+            self._body = body_parser(response.length)
             self._until_close = response.length == UNTIL_CLOSE
             self._keep_alive = response.keep_alive and self._request.version == HTTP_11
             # llama-server closes the connection after an event stream without announcing it, which
@@ -438,8 +438,8 @@ class AppConnection(asyncio.Protocol):
         assert self._client is not None
         assert self._body is not None
         body = self._body
-        payload, end = body.feed_some(self._input, self._at)
-        self._took(end)
+        payload, end = body.feed_batch(self._input, self._offset)
+        self._consume(end)
         if payload:
             self._client.on_body(payload)
         if body.done:
@@ -460,7 +460,7 @@ class AppConnection(asyncio.Protocol):
         self.reusable = False
         self.transport.abort()
         if client is not None:
-            client.on_fault(error, detail)
+            client.on_error(error, detail)
 
     def eof_received(self) -> None:
         self._closed(None)
@@ -469,10 +469,10 @@ class AppConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         # After a failed write, an early response such as a 413 may still be unread.
         readable = exc is not None and self._pool.tls is None
-        if readable and self._client is not None and (left := _unread(self.transport)):
-            self.data_received(left)
-        while self._later:
-            self._read_on()
+        if readable and self._client is not None and (leftover := _unread(self.transport)):
+            self.data_received(leftover)
+        while self._read_scheduled:
+            self._resume_read()
         self._closed(exc)
         self._pool.lost(self)
 
@@ -485,7 +485,7 @@ class AppConnection(asyncio.Protocol):
             client.on_end([])
             return
         detail = "the app closed the connection before completing its response"
-        client.on_fault("app_closed", detail, sent=not self._left_unread(exc))
+        client.on_error("app_closed", detail, sent=not self._left_unread(exc))
 
     def _left_unread(self, exc: Exception | None) -> bool:
         """Return whether the app closed the connection without reading the request.
@@ -496,7 +496,7 @@ class AppConnection(asyncio.Protocol):
         request = self._request
         if request is None or request.method not in _READS or request.length != 0:
             return False
-        return isinstance(exc, ConnectionResetError) and not self._spoke
+        return isinstance(exc, ConnectionResetError) and not self._received_data
 
     def pause_writing(self) -> None:
         if self._client is not None:
@@ -512,9 +512,9 @@ def _unread(transport: asyncio.Transport) -> bytes:
     parts: list[bytes] = []
     try:
         descriptor = os.dup(transport.get_extra_info("socket").fileno())
-        with socket.socket(fileno=descriptor) as twin:
-            twin.setblocking(False)
-            while len(parts) < 4 and (part := twin.recv(BUFFER)):
+        with socket.socket(fileno=descriptor) as duplicate:
+            duplicate.setblocking(False)
+            while len(parts) < 4 and (part := duplicate.recv(BUFFER_BYTES)):
                 parts.append(part)
     except OSError:
         pass
@@ -536,10 +536,10 @@ class KeyMismatch(OSError):
     """The app's public key is not one of the pinned keys."""
 
 
-def _fault_of(error: OSError) -> str:
+def _describe_connect_error(error: OSError) -> str:
     """Describe why connecting to the app failed, and how to fix it."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"has no valid certificate ({error.verify_message}): {TRUST_REMEDY}"
+        return f"has no valid certificate ({error.verify_message}): {UNTRUSTED_CERTIFICATE_FIX}"
     if isinstance(error, KeyMismatch):
         return f"{error}: if the key was replaced on purpose, update --upstream-key"
     if isinstance(error, socket.gaierror):
@@ -547,14 +547,14 @@ def _fault_of(error: OSError) -> str:
     if isinstance(error, PermissionError):
         return "cannot be reached (permission denied): give this user access to it"
     refused = isinstance(error, ConnectionRefusedError)
-    what = "refuses connections" if refused else "cannot be reached"
-    return f"{what}: waiting for it; start it, or correct its URL"
+    problem = "refuses connections" if refused else "cannot be reached"
+    return f"{problem}: waiting for it; start it, or correct its URL"
 
 
 def _connect_failure(error: OSError) -> AppFailure:
     # A connection to a frozen app times out once the app's listen queue is full.
     reason = APP_UNRESPONSIVE if isinstance(error, TimeoutError) else APP_UNREACHABLE
-    return AppFailure(reason, _fault_of(error))
+    return AppFailure(reason, _describe_connect_error(error))
 
 
 class AppPool:
@@ -579,7 +579,7 @@ class AppPool:
         self.provider = provider
         self.tls = None if provider is None else provider.tls
         self._http2 = http2
-        self._checked = provider is not None and provider.check is not None
+        self._has_health_check = provider is not None and provider.check is not None
         self._address = Address("http", host, port) if provider is None else provider.address
         self._suspected_host = ""
         self._next_probe = -math.inf if provider and provider.probes_host_header else math.inf
@@ -588,12 +588,12 @@ class AppPool:
         self.reason = APP_UNREACHABLE
         self.on_change: Callable[[bool], None] = lambda _: None
         self.fails_fast = False
-        self.seen = asyncio.Event()
+        self.first_result = asyncio.Event()
         self._open: set[AppConnection] = set()
         self._idle: list[AppConnection] = []
         self._closed = False
         self._connected_at = float("-inf")
-        self._gone = asyncio.Event()
+        self._wake = asyncio.Event()
 
     @property
     def in_use(self) -> bool:
@@ -605,14 +605,14 @@ class AppPool:
         """Whether gateways should send requests to this host."""
         return self.up
 
-    def serving(self, request: RequestHead) -> "AppPool":
+    def for_request(self, request: RequestHead) -> "AppPool":
         """Return the pool of the server for this request."""
         return self
 
     def take(self) -> AppConnection | None:
         """Return the most recently used idle connection that is still open, or None."""
         self.prune()
-        if self._checked and not self.up:
+        if self._has_health_check and not self.up:
             return None
         while self._idle:
             connection = self._idle.pop()
@@ -623,35 +623,35 @@ class AppPool:
 
     async def connect(self) -> AppConnection:
         """Open a new connection. Raises OSError, including TimeoutError."""
-        if self._checked and not self.up:
+        if self._has_health_check and not self.up:
             raise ConnectionRefusedError("the app fails its health check")
         if self.fails_fast and not self.up and self.reason == APP_UNRESPONSIVE:
             raise ConnectionRefusedError("connections to the app time out")
         _, connection = await self.dial(lambda: AppConnection(self))
         return connection
 
-    async def dial(self, make: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+    async def dial(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
         """Open a connection with this protocol. Raises OSError, including TimeoutError."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
-                made = await self._open_transport(make)
+                opened_connection = await self._open_transport(factory)
         except OSError as error:
             # Ignore the failure if another connection has succeeded since this attempt started.
-            if error.errno not in _OWN_FAULTS and self._connected_at < began:
-                self._turn(_connect_failure(error))
+            if error.errno not in _LOCAL_ERRNOS and self._connected_at < started_at:
+                self._set_state(_connect_failure(error))
             raise
         self._connected_at = time.monotonic()
-        if not self._http2 and not self._checked:
-            self._turn(None)
-        return made
+        if not self._http2 and not self._has_health_check:
+            self._set_state(None)
+        return opened_connection
 
-    async def _open_transport(self, make: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+    async def _open_transport(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
         provider = self.provider
         if provider is not None and provider.address.socket:
             loop = asyncio.get_running_loop()
-            return await loop.create_unix_connection(make, provider.address.socket)
-        transport, protocol = await self._resolver.connect(make, self.host, self.port, self.tls)
+            return await loop.create_unix_connection(factory, provider.address.socket)
+        transport, protocol = await self._resolver.connect(factory, self.host, self.port, self.tls)
         if provider is not None and self.tls is not None and provider.pinned_keys:
             tls = None if transport.is_closing() else transport.get_extra_info("ssl_object")
             key = None if tls is None else key_hash(tls)
@@ -664,24 +664,24 @@ class AppPool:
 
     async def watch(self) -> None:
         """Check repeatedly whether the app accepts connections, while there are no requests."""
-        if self._checked:
+        if self._has_health_check:
             await self._watch_health()
-        times = 1 if self.tls is None else FAR
+        factor = 1 if self.tls is None else REMOTE_PROBE_FACTOR
         while True:
-            if not self.up or time.monotonic() - self._connected_at >= times * LOOK:
+            if not self.up or time.monotonic() - self._connected_at >= factor * CONNECT_PROBE_INTERVAL:
                 with contextlib.suppress(OSError):
-                    await (self._try_http2() if self._http2 else self._try())
-                self.seen.set()
+                    await (self._probe_http2() if self._http2 else self._probe())
+                self.first_result.set()
             await self._probe_host_header()
-            self._gone.clear()
+            self._wake.clear()
             if self.up:
-                await wait_at_most(self._gone, LOOK)
-            await asyncio.sleep(times * LOOK_AWAY)
+                await wait_at_most(self._wake, CONNECT_PROBE_INTERVAL)
+            await asyncio.sleep(factor * DOWN_PROBE_INTERVAL)
 
     async def _watch_health(self) -> None:
         """Run the health check forever. The app gets no requests before its first result."""
         assert self.provider is not None
-        if not self.seen.is_set():
+        if not self.first_result.is_set():
             self.up = False
             self.on_change(self.ready)
         streak = 0
@@ -691,7 +691,7 @@ class AppPool:
             try:
                 failure = await health_failure(self.dial, self.provider)
             except OSError as error:
-                if error.errno in _OWN_FAULTS:
+                if error.errno in _LOCAL_ERRNOS:
                     await asyncio.sleep(CHECK_INTERVAL)
                     continue
                 failure = _connect_failure(error)
@@ -700,7 +700,7 @@ class AppPool:
                 streak = 0
             passed_before = passed
             streak = streak + 1 if self._changes_state(failure) else 0
-            if not self.seen.is_set():
+            if not self.first_result.is_set():
                 streak = 0
                 if failure is not None:
                     _log.warning("app at %s %s", self._address, failure.text)
@@ -710,10 +710,10 @@ class AppPool:
                 else:
                     self.up = True
                     self.on_change(self.ready)
-                self.seen.set()
+                self.first_result.set()
             elif streak >= CHECK_STREAK:
                 streak = 0
-                self._turn(failure)
+                self._set_state(failure)
             await self._probe_host_header()
             await asyncio.sleep(max(0.0, due - time.monotonic()))
 
@@ -723,7 +723,7 @@ class AppPool:
         if now >= self._next_probe:
             self._next_probe = now + PROBE_INTERVAL
             self._suspected_host = host
-            self._gone.set()
+            self._wake.set()
 
     async def _probe_host_header(self) -> None:
         if not self._suspected_host or not self.up:
@@ -738,25 +738,25 @@ class AppPool:
             elif host == FOREIGN_HOST:
                 self._next_probe = -math.inf
 
-    async def _try(self) -> None:
+    async def _probe(self) -> None:
         _, connection = await self.dial(lambda: AppConnection(self))
         self.keep(connection)
 
-    async def _try_http2(self) -> None:
+    async def _probe_http2(self) -> None:
         reader = asyncio.StreamReader()
         transport, _ = await self.dial(lambda: asyncio.StreamReaderProtocol(reader))
         speaks = await speaks_http2(reader, transport)
         transport.close()
-        remedy = "remove --http2, or configure the app for HTTP/2 without TLS"
-        failure = AppFailure(APP_UNREACHABLE, f"does not respond to HTTP/2: {remedy}")
-        self._turn(None if speaks else failure)
+        fix = "remove --http2, or configure the app for HTTP/2 without TLS"
+        failure = AppFailure(APP_UNREACHABLE, f"does not respond to HTTP/2: {fix}")
+        self._set_state(None if speaks else failure)
 
     def _changes_state(self, failure: AppFailure | None) -> bool:
         if failure is None:
             return not self.up
         return self.up or failure.reason != self.reason
 
-    def _turn(self, failure: AppFailure | None) -> None:
+    def _set_state(self, failure: AppFailure | None) -> None:
         """Record whether requests can reach the app, and log each change."""
         if not self._changes_state(failure):
             return
@@ -765,12 +765,12 @@ class AppPool:
             _log.info("app at %s is back", self._address)
         else:
             self.reason = failure.reason
-            self._gone.set()
+            self._wake.set()
             _log.warning("app at %s %s", self._address, failure.text)
         self.on_change(self.ready)
 
     def keep(self, connection: AppConnection) -> None:
-        if self._closed or len(self._idle) >= IDLE_CONNECTIONS:
+        if self._closed or len(self._idle) >= MAX_IDLE_CONNECTIONS:
             connection.transport.abort()
             return
         connection.idle_since = time.monotonic()

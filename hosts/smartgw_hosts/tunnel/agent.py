@@ -27,16 +27,16 @@ from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     UPGRADED_TIMEOUT,
     check_shutdown_timeout,
-    end,
+    cancel_and_wait,
     wait_at_most,
 )
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayDialer, TunnelRefused
-from smartgw_hosts.tunnel.http2_app import Http2Apps
-from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening
+from smartgw_hosts.tunnel.http2_app import Http2AppPool
+from smartgw_hosts.tunnel.opening import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
-from smartgw_hosts.tunnel.places import MOST_UNMET, TunnelPlan
-from smartgw_hosts.tunnel.windows import Windows
+from smartgw_hosts.tunnel.places import MAX_MISSED_DIALS, TunnelPlan
+from smartgw_hosts.tunnel.windows import WindowBudget
 from smartgw_hosts.write_guard import WriteGuard
 
 _log = logging.getLogger(__name__)
@@ -92,11 +92,11 @@ class KnownGateways:
             )
 
 
-DIAL_SECONDS: Final = 10.0
+DIAL_TIMEOUT: Final = 10.0
 """Timeout for connecting and completing the tunnel handshake."""
-FIRST_LOOK: Final = 0.5
+FIRST_CHECK_TIMEOUT: Final = 0.5
 """How long startup waits for the first check of the app."""
-LOG_SECONDS: Final = 30.0
+LOG_INTERVAL_SECONDS: Final = 30.0
 
 
 class Superseded(Exception):
@@ -163,9 +163,9 @@ class TunnelAgent:
     ) -> None:
         self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)
         self._app = pool_for(to, deployments, provider, http2=http2)
-        self.pool: AppPool | Http2Apps = self._app
+        self.pool: AppPool | Http2AppPool = self._app
         self.guard = guard
-        self.windows = Windows()
+        self.windows = WindowBudget()
         self._gateways = [parse_address(url) for url in gateways]
         self._host_id = check_id("host id", host_id)
         self._identity = identity
@@ -173,7 +173,7 @@ class TunnelAgent:
         self._cluster = cluster
         self._on_serving = on_serving
         self._boot_file = boot_file
-        self._boot = self._sequence = self._version = self._turn = 0
+        self._boot = self._sequence = self._version = self._dial_count = 0
         served = check_app_ids(apps)
         address, key = str(self._gateways[0]), identity.public_key
         self._description = Description(address, served, key, weight, region, version, http2=http2)
@@ -184,21 +184,21 @@ class TunnelAgent:
         self._proven_keys: dict[TunnelConnection, PublicKey] = {}
         self._listed_keys: dict[TunnelConnection, tuple[PublicKey, ...]] = {}
         # Fail early if gateways would reject the message.
-        self._message(self._gateways[0], Greeting("any", "any", ""))
+        self._handshake_message(self._gateways[0], Greeting("any", "any", ""))
         self._dialer = GatewayDialer(self._pins, tls, insecure=insecure)
         self._allows_plaintext = insecure or any(url.scheme == "http" for url in self._gateways)
         self._known = KnownGateways(gateways_file, [str(url) for url in self._gateways])
         self._plan = TunnelPlan(tunnels, self._known.urls)
-        self._common_turn = 0
+        self._configured_dial_count = 0
         self._open: set[TunnelConnection] = set()
-        self._named: set[TunnelConnection] = set()
+        self._listed_tunnels: set[TunnelConnection] = set()
         self._dials: set[asyncio.Task[None]] = set()
         self._wake = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        self._ending = False
+        self._stopping = False
         self._superseded = asyncio.Event()
-        self._unmet: frozenset[str] = frozenset()
-        self._warn = RateLimitedLogger(LOG_SECONDS, _log)
+        self._unreached: frozenset[str] = frozenset()
+        self._warn = RateLimitedLogger(LOG_INTERVAL_SECONDS, _log)
 
     @property
     def tunnels(self) -> int:
@@ -233,8 +233,8 @@ class TunnelAgent:
         self._flush_queue = FlushQueue(asyncio.get_running_loop())
         self._boot = max(1, last_boot(self._boot_file) - 1)
         self._description = replace(self._description, ready=False)
-        self._ending = True
-        async with asyncio.timeout(DIAL_SECONDS):
+        self._stopping = True
+        async with asyncio.timeout(DIAL_TIMEOUT):
             await self._open_tunnel(self._gateways[gateway], 0, common=True)
         await self._leave()
 
@@ -242,14 +242,14 @@ class TunnelAgent:
         self._boot = next_boot(self._boot_file)
         self._flush_queue = FlushQueue(asyncio.get_running_loop())
         if self._description.http2:
-            self.pool = Http2Apps(self._app, self._flush_queue)
+            self.pool = Http2AppPool(self._app, self._flush_queue)
         self._app.on_change = lambda up: self.update(ready=up, reason=self._app.reason)
         self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
         if self.guard is not None:
             self.guard.start()
         # Wait so that the first handshake reports the app's actual state.
-        await wait_at_most(self._app.seen, FIRST_LOOK)
-        self._tasks.append(asyncio.create_task(self._keep(), name="smartgw-host-tunnels"))
+        await wait_at_most(self._app.first_result, FIRST_CHECK_TIMEOUT)
+        self._tasks.append(asyncio.create_task(self._maintain_tunnels(), name="smartgw-host-tunnels"))
         return self
 
     async def __aexit__(
@@ -258,8 +258,8 @@ class TunnelAgent:
         error: BaseException | None,
         tb: TracebackType | None,
     ) -> None:
-        self._ending = True
-        await end(*self._tasks, *self._dials)
+        self._stopping = True
+        await cancel_and_wait(*self._tasks, *self._dials)
         await self._leave()
         if self.guard is not None:
             await self.guard.stop()
@@ -290,7 +290,7 @@ class TunnelAgent:
 
     # ---- dialing ----
 
-    async def _keep(self) -> None:
+    async def _maintain_tunnels(self) -> None:
         """Dial whenever a replica needs another tunnel."""
         while not self._superseded.is_set():
             self._wake.clear()
@@ -303,34 +303,34 @@ class TunnelAgent:
 
     async def _dial(self, target: str | None) -> None:
         """Dial a replica's URL, or the next configured URL if `target` is None."""
-        self._turn += 1
+        self._dial_count += 1
         if target is None:
             # Counted separately, so that dials to other URLs cannot cause a configured URL to be
             # skipped.
-            self._common_turn += 1
-            turn, number = divmod(self._common_turn, len(self._gateways))
+            self._configured_dial_count += 1
+            attempt, number = divmod(self._configured_dial_count, len(self._gateways))
             url = self._gateways[number]
         else:
-            turn = self._turn
+            attempt = self._dial_count
             url = parse_address(target)
         try:
-            async with asyncio.timeout(DIAL_SECONDS):
-                useful = await self._open_tunnel(url, turn, common=target is None)
-        except (OSError, TunnelRefused, ValueError) as fault:  # a token file may not be valid text
-            if isinstance(fault, TunnelRefused) and fault.reason == OpeningFault.SUPERSEDED_BOOT:
+            async with asyncio.timeout(DIAL_TIMEOUT):
+                useful = await self._open_tunnel(url, attempt, common=target is None)
+        except (OSError, TunnelRefused, ValueError) as error:  # a token file may not be valid text
+            if isinstance(error, TunnelRefused) and error.reason == HandshakeReason.SUPERSEDED_BOOT:
                 self._superseded.set()
-            wait = fault.wait if isinstance(fault, TunnelRefused) else 0.0
+            wait = error.wait if isinstance(error, TunnelRefused) else 0.0
             self._plan.failed(target, time.monotonic(), random.random(), wait)
-            text = str(fault) or f"no answer within {DIAL_SECONDS:g} s"
-            if isinstance(fault, TunnelRefused) and fault.remedy:
-                text += f"; {fault.remedy}"
+            text = str(error) or f"no answer within {DIAL_TIMEOUT:g} s"
+            if isinstance(error, TunnelRefused) and error.fix:
+                text += f"; {error.fix}"
             self._warn(logging.WARNING, f"{url} {text}", f"no tunnel to {url}: {text}")
         else:
             self._plan.dialed(target, time.monotonic(), random.random(), useful=useful)
-            self._warn_of_failing_search()
+            self._warn_if_search_failing()
         self._wake.set()
 
-    async def _open_tunnel(self, url: Address, turn: int, *, common: bool) -> bool:
+    async def _open_tunnel(self, url: Address, attempt: int, *, common: bool) -> bool:
         """Open a tunnel, unless the gateway already has enough. Raises OSError or TunnelRefused.
 
         `common` is true for a configured URL, which may lead to a different replica each time.
@@ -341,24 +341,24 @@ class TunnelAgent:
                 "this host was configured with TLS, so it does not dial a gateway without TLS; "
                 "set tunnels.url of that gateway to an https:// URL"
             )
-        connection = await self._dialer.connect(url, turn)
+        connection = await self._dialer.connect(url, attempt)
         tunnel = None
         try:
             greeting = await connection.greet(url)
             if self._cluster not in (None, greeting.cluster):
                 detail = f"this gateway is in cluster {greeting.cluster}, not {self._cluster}"
-                raise TunnelRefused(403, OpeningFault.WRONG_CLUSTER, detail, 0.0)
+                raise TunnelRefused(403, HandshakeReason.WRONG_CLUSTER, detail, 0.0)
             if common:
-                self._plan.met(greeting.place)
-                self._tell_unmet()
-            if self._plan.has_enough(greeting.place):
+                self._plan.record_reached(greeting.replica)
+                self._warn_unreached()
+            if self._plan.has_enough(greeting.replica):
                 return False
             version = self._version
-            transport, data = await connection.upgrade(url, self._message(url, greeting))
+            transport, data = await connection.upgrade(url, self._handshake_message(url, greeting))
             if connection.key is not None:
                 self._pins.verify(connection.key)  # it may have been retired during the handshake
             loop = asyncio.get_running_loop()
-            tunnel = TunnelConnection(self, greeting.place, version, self._flush_queue, loop)
+            tunnel = TunnelConnection(self, greeting.replica, version, self._flush_queue, loop)
             if connection.key is not None:
                 self._proven_keys[tunnel] = connection.key
             self._add(tunnel)
@@ -372,7 +372,7 @@ class TunnelAgent:
             if tunnel is None:
                 connection.transport.abort()
 
-    def _message(self, url: Address, greeting: Greeting) -> bytes:
+    def _handshake_message(self, url: Address, greeting: Greeting) -> bytes:
         """Return the signed handshake message for this URL."""
         self._sequence += 1
         message = Message(
@@ -386,9 +386,9 @@ class TunnelAgent:
         token = self._token
         if isinstance(token, Path):
             token = token.read_text().strip()
-        return encode_opening(message, greeting, self._identity, token, self._pins.stored)
+        return encode_handshake(message, greeting, self._identity, token, self._pins.stored)
 
-    def _warn_of_failing_search(self) -> None:
+    def _warn_if_search_failing(self) -> None:
         if self._plan.search_failing:
             text = (
                 f"tunnels reach only {self._plan.reached} of {self._plan.expected} gateway "
@@ -397,18 +397,18 @@ class TunnelAgent:
             )
             self._warn(logging.WARNING, "search", text)
 
-    def _tell_unmet(self) -> None:
-        if self._plan.unmet - self._unmet:
-            places = ", ".join(sorted(self._plan.unmet))
+    def _warn_unreached(self) -> None:
+        if self._plan.unreached - self._unreached:
+            replicas = ", ".join(sorted(self._plan.unreached))
             _log.warning(
                 (
                     "%d dials did not reach these gateways: %s. Check whether a load balancer "
                     "pins each source address to one gateway"
                 ),
-                MOST_UNMET,
-                places,
+                MAX_MISSED_DIALS,
+                replicas,
             )
-        self._unmet = self._plan.unmet
+        self._unreached = self._plan.unreached
 
     # ---- tunnels ----
 
@@ -419,21 +419,21 @@ class TunnelAgent:
         self._open.add(tunnel)
         if tunnel.version != self._version:
             return
-        self._plan.opened(tunnel.place)
+        self._plan.opened(tunnel.replica)
         for other in self._open:
-            if other.place == tunnel.place and other.version < tunnel.version:
+            if other.replica == tunnel.replica and other.version < tunnel.version:
                 other.leave()
                 # It may carry a stream for hours, but its gateway can no longer update the keys.
                 self._proven_keys.pop(other, None)
                 self._listed_keys.pop(other, None)
 
-    def told(
-        self, tunnel: TunnelConnection, places: Mapping[str, str | None], search: list[str] | None
+    def on_replicas_listed(
+        self, tunnel: TunnelConnection, replicas: Mapping[str, str | None], search: list[str] | None
     ) -> None:
-        self._named.add(tunnel)
+        self._listed_tunnels.add(tunnel)
         if search is not None and not self._plan.searching:
             _log.info("a gateway is out of contact with the others; searching for gateways")
-        self._plan.told(tunnel.place, places, search)
+        self._plan.record_replicas(tunnel.replica, replicas, search)
         self._wake.set()
 
     def keys_listed(self, tunnel: TunnelConnection, keys: tuple[PublicKey, ...]) -> None:
@@ -448,7 +448,7 @@ class TunnelAgent:
 
         Gateways get a new directory at different times, so a single list must not retire a key.
         """
-        if self._listed_keys and not self._ending:
+        if self._listed_keys and not self._stopping:
             keys = frozenset(self._proven_keys.values()).union(*self._listed_keys.values())
             if self._pins.replace(keys):
                 self._replace_tunnels()
@@ -462,13 +462,13 @@ class TunnelAgent:
         if proven is not None and not (newest and proven in listed):
             self._update_pins()
         self._open.discard(tunnel)
-        served = tunnel in self._named
-        self._named.discard(tunnel)
+        served = tunnel in self._listed_tunnels
+        self._listed_tunnels.discard(tunnel)
         if tunnel.version == self._version:
             now, spread = time.monotonic(), random.random()
-            self._plan.ended(tunnel.place, now, spread, served=served)
-        elif all(other.place != tunnel.place for other in self._open):
-            self._plan.forget(tunnel.place)
-        if not self._open and not self._ending and not self._superseded.is_set():
+            self._plan.ended(tunnel.replica, now, spread, served=served)
+        elif all(other.replica != tunnel.replica for other in self._open):
+            self._plan.forget(tunnel.replica)
+        if not self._open and not self._stopping and not self._superseded.is_set():
             self._warn(logging.WARNING, "lost", "lost all tunnels to the gateways; reconnecting")
         self._wake.set()

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, cast
 
 import ngh2
 
-from smartgw_hosts.guard import FLAG, Accept, NotOwner
+from smartgw_hosts.guard import OWNER_UNKNOWN_HEADER, Accept, NotOwner
 from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead, parse_request
 from smartgw_hosts.http.http2_session import (
     INTERNAL_ERROR,
@@ -24,29 +24,29 @@ from smartgw_hosts.http.relay import PipeEnd
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.sidecar.http import request_to_app
-from smartgw_hosts.sidecar.replies import error_body, fault_lines
+from smartgw_hosts.sidecar.replies import error_body, error_headers
 from smartgw_hosts.sidecar.upstream import (
     BOUNDS,
-    NAMES,
+    SIDECAR_HEADERS,
     AppConnection,
     AppPool,
-    passing_trailers,
+    forwardable_trailers,
 )
-from smartgw_hosts.tunnel.fields import SWITCHED, accepts, field_pairs, request_head
-from smartgw_hosts.tunnel.http2_app import AppStream, Http2Apps
+from smartgw_hosts.tunnel.fields import SWITCHED_HEADER, is_valid_upgrade, header_pairs, request_head
+from smartgw_hosts.tunnel.http2_app import AppStream, Http2AppPool
 from smartgw_hosts.tunnel.places import (
     PATH,
-    PLACES_BYTES,
+    MAX_REPLICA_LIST_BYTES,
     read_cluster_keys,
-    read_places,
+    read_replicas,
     read_search,
 )
 from smartgw_hosts.tunnel.windows import (
-    FIRST_WINDOW,
+    INITIAL_WINDOW_BYTES,
     MAX_STREAMS,
     TUNNEL_WINDOW,
     GrowingWindow,
-    Windows,
+    WindowBudget,
 )
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -69,12 +69,12 @@ def _stream_limit() -> int:
 class TunnelOwner(Protocol):
     """The object that owns a host's tunnels."""
 
-    pool: AppPool | Http2Apps
+    pool: AppPool | Http2AppPool
     guard: WriteGuard | None
-    windows: Windows
+    windows: WindowBudget
 
-    def told(
-        self, tunnel: "TunnelConnection", places: Mapping[str, str | None], search: list[str] | None
+    def on_replicas_listed(
+        self, tunnel: "TunnelConnection", replicas: Mapping[str, str | None], search: list[str] | None
     ) -> None:
         """Handle the replica list and search URLs sent by a gateway."""
 
@@ -93,19 +93,19 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         version: the version of the host description sent in the handshake.
     """
 
-    __slots__ = ("_missed", "_owner", "_timer", "place", "version")
+    __slots__ = ("_missed", "_owner", "_timer", "replica", "version")
 
     def __init__(
         self,
         owner: TunnelOwner,
-        place: str,
+        replica: str,
         version: int,
         flush_queue: FlushQueue,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        windows = FIRST_WINDOW, TUNNEL_WINDOW
+        windows = INITIAL_WINDOW_BYTES, TUNNEL_WINDOW
         super().__init__(flush_queue, loop, BOUNDS, _stream_limit(), windows, any_resets=True)
-        self.place = place
+        self.replica = replica
         self.version = version
         self._missed = 0
         self._owner = owner
@@ -157,20 +157,20 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         if not self._closing:
             self._closing = True
             self.transport.close()
-            self._lose_streams()
+            self._close_streams()
 
     def count_flood(self) -> None:
         """Do nothing: the connection ends, and the host opens another."""
 
     # ---- requests ----
 
-    def _begin(self, number: int, fields: Pairs, done: bool) -> None:
+    def _begin(self, number: int, headers: Pairs, done: bool) -> None:
         stream = self._streams[number] = TunneledRequest(self, self._h2, number, self._owner)
-        stream.begin(fields, done)
+        stream.begin(headers, done)
 
-    def told(self, places: Mapping[str, str | None], search: list[str] | None) -> None:
+    def on_replicas_listed(self, replicas: Mapping[str, str | None], search: list[str] | None) -> None:
         """Pass the gateway's replica list to the owner."""
-        self._owner.told(self, places, search)
+        self._owner.on_replicas_listed(self, replicas, search)
 
 
 class TunneledRequest:
@@ -180,9 +180,9 @@ class TunneledRequest:
     """
 
     __slots__ = (
-        "_answering",
+        "_responding",
         "_app",
-        "_asked",
+        "_control_body",
         "_blocked",
         "_connecting",
         "_done",
@@ -192,10 +192,10 @@ class TunneledRequest:
         "_pending",
         "_relay",
         "_request",
-        "_sent",
+        "_app_head",
         "_trailers",
         "_tunnel",
-        "_unsure",
+        "_owner_unknown",
         "_window",
         "held",
         "number",
@@ -211,9 +211,9 @@ class TunneledRequest:
         self._tunnel = tunnel
         self._h2 = h2
         self._owner = owner
-        self._answering = False
+        self._responding = False
         self._app: AppConnection | AppStream | None = None
-        self._asked: bytearray | None = None  # the body of a request to the host itself
+        self._control_body: bytearray | None = None  # the body of a request to the host itself
         self._blocked = False
         self._connecting: asyncio.Task[Any] | None = None
         self._done = False  # the entire request has arrived
@@ -221,9 +221,9 @@ class TunneledRequest:
         self._pending: list[bytes] = []
         self._relay: PipeEnd | None = None
         self._request: RequestHead | None = None
-        self._sent: Any = None  # the request head for the app, in its HTTP version
+        self._app_head: Any = None  # the request head for the app, in its HTTP version
         self._trailers: list[bytes] = []
-        self._unsure = False
+        self._owner_unknown = False
         self._window = GrowingWindow(owner.windows)
 
     @property
@@ -233,60 +233,60 @@ class TunneledRequest:
 
     # ---- requests from the gateway ----
 
-    def begin(self, fields: Pairs, done: bool) -> None:
+    def begin(self, headers: Pairs, done: bool) -> None:
         """Process the head of a request. `done`: there is no body."""
         self._done = done
-        self._key = os.urandom(16) if fields[0][1] == b"CONNECT" else b""
-        head = request_head(fields, done, self._key)
+        self._key = os.urandom(16) if headers[0][1] == b"CONNECT" else b""
+        head = request_head(headers, done, self._key)
         try:
-            request = parse_request(head, NAMES, BOUNDS)
+            request = parse_request(head, SIDECAR_HEADERS, BOUNDS)
         except MessageRefused as refused:
-            self._answer(
+            self._send_local_reply(
                 refused.status, error_body(refused.status, "request_refused", refused.reason)
             )
             return
         self._request = request
         if request.method == b"PUT" and request.target == PATH:
-            self._asked = bytearray()
+            self._control_body = bytearray()
             return
         guard = self._owner.guard
-        judged: Accept | NotOwner = Accept.SURE
+        verdict: Accept | NotOwner = Accept.SURE
         if guard is not None:
-            judged = guard.judge(request.method.decode(), field_pairs(request.lines))
-        if isinstance(judged, NotOwner):
-            self._answer(421, judged.body, b": ".join(judged.field))
+            verdict = guard.check_request(request.method.decode(), header_pairs(request.lines))
+        if isinstance(verdict, NotOwner):
+            self._send_local_reply(421, verdict.body, b": ".join(verdict.header))
             return
-        self._unsure = judged is Accept.UNSURE
+        self._owner_unknown = verdict is Accept.UNSURE
         pool = self._owner.pool
-        if isinstance(pool, Http2Apps):
-            self._sent = fields
+        if isinstance(pool, Http2AppPool):
+            self._app_head = headers
         else:
-            self._sent = request_to_app(head, request)
-            pool = pool.serving(request)
-        kept = pool.take()
-        if kept is not None:
-            self._ask(kept)
+            self._app_head = request_to_app(head, request)
+            pool = pool.for_request(request)
+        idle_connection = pool.take()
+        if idle_connection is not None:
+            self._send_to_app(idle_connection)
             return
         self.paused = True  # hold back the body until the app is connected
         connecting: Any = pool.connect()
         self._connecting = self._tunnel.loop.create_task(connecting)
-        self._connecting.add_done_callback(self._connected)
+        self._connecting.add_done_callback(self._on_connected)
 
     def take_body(self, payload: bytes, done: bool) -> None:
         """Process a part of the request body."""
         if self._relay is not None:
             if payload:
                 self._relay.data_received(payload)
-        elif self._asked is not None:
-            self._asked += payload[: PLACES_BYTES + 1 - len(self._asked)]
+        elif self._control_body is not None:
+            self._control_body += payload[: MAX_REPLICA_LIST_BYTES + 1 - len(self._control_body)]
         elif self._app is not None:
             self._app.send_body(payload)
         elif self._connecting is not None:
             self._pending.append(payload)
-        self._tunnel.took(self, len(payload))
+        self._tunnel.consume(self, len(payload))
         if done:
             self.take_end([])
-        elif self._window.passed(len(payload), paused=self.paused, now=self._tunnel.loop.time()):
+        elif self._window.record_received(len(payload), paused=self.paused, now=self._tunnel.loop.time()):
             self._h2.set_local_window_size(self._window.size, stream_id=self.number)
 
     def take_end(self, trailers: list[bytes]) -> None:
@@ -294,24 +294,24 @@ class TunneledRequest:
         self._done = True
         if self._relay is not None:
             self._relay.eof_received()
-        elif self._asked is not None:
-            self._take_places(bytes(self._asked))
+        elif self._control_body is not None:
+            self._handle_replica_list(bytes(self._control_body))
         else:
             self._trailers = trailers
             if self._app is not None:
                 self._app.send_end(trailers)
 
-    def _take_places(self, body: bytes) -> None:
+    def _handle_replica_list(self, body: bytes) -> None:
         try:
-            places = read_places(body)
+            replicas = read_replicas(body)
             search = read_search(body)
             keys = read_cluster_keys(body)
         except ValueError as error:
-            self._answer(400, error_body(400, "malformed", str(error)))
+            self._send_local_reply(400, error_body(400, "malformed", str(error)))
             return
         self._h2.send_response(self.number, [(b":status", b"204")], end_stream=True)
         self._tunnel.flush_soon()
-        self._tunnel.told(places, search)
+        self._tunnel.on_replicas_listed(replicas, search)
         self._owner.keys_listed(self._tunnel, keys)
 
     def lost(self) -> None:
@@ -336,28 +336,28 @@ class TunneledRequest:
         self._tunnel.resume(self)
 
     def reset(self) -> None:
-        if self._tunnel.has(self):
+        if self._tunnel.is_stream_open(self):
             self._h2.reset_stream(self.number, INTERNAL_ERROR)
             self._tunnel.flush_soon()
 
     # ---- the app ----
 
-    def _connected(self, task: "asyncio.Task[Any]") -> None:
+    def _on_connected(self, task: "asyncio.Task[Any]") -> None:
         self._connecting = None
         if task.cancelled():
             return
         if task.exception() is None:
-            if self._tunnel.has(self):
-                self._ask(task.result())
+            if self._tunnel.is_stream_open(self):
+                self._send_to_app(task.result())
             else:
                 task.result().release(clean=False)
-        elif self._tunnel.has(self):
+        elif self._tunnel.is_stream_open(self):
             # The app's address and the exact error go only to the log.
-            self.on_fault("app_unreachable", "the app cannot be reached", sent=False)
+            self.on_error("app_unreachable", "the app cannot be reached", sent=False)
 
-    def _ask(self, app: Any) -> None:
+    def _send_to_app(self, app: Any) -> None:
         self._app = app
-        app.ask(self, self._request, self._sent)
+        app.send_request(self, self._request, self._app_head)
         if self._blocked:
             app.hold(True)
         pending, self._pending = self._pending, []
@@ -384,7 +384,7 @@ class TunneledRequest:
             # A 2xx would open a WebSocket (RFC 8441 5) whose bytes the app would read as requests.
             # Any client can trigger this, so it does not count as an app failure.
             self._drop_app(clean=False)
-            self._answer(
+            self._send_local_reply(
                 400,
                 error_body(
                     400, "request_refused", "the app does not accept WebSockets at this path"
@@ -392,23 +392,23 @@ class TunneledRequest:
             )
             return
         status = b"%d" % response.status
-        fields = field_pairs(response.lines)
+        headers = header_pairs(response.lines)
         if self._key:
-            fields = [field for field in fields if field[0] != SWITCHED]
-        self.on_fields(((b":status", status), *fields), False)
+            headers = [field for field in headers if field[0] != SWITCHED_HEADER]
+        self.on_headers(((b":status", status), *headers), False)
 
-    def on_fields(self, fields: Pairs, done: bool) -> None:
+    def on_headers(self, headers: Pairs, done: bool) -> None:
         assert self._request is not None
-        status = fields[0][1]
+        status = headers[0][1]
         if status[:1] == b"1":
             if status != b"100" or self._request.expect:
-                self._h2.send_informational_response(self.number, fields)
+                self._h2.send_informational_response(self.number, headers)
             self._tunnel.flush_soon()
             return
-        if self._unsure:
-            fields = (*fields, FLAG)
-        self._answering = True
-        self._h2.send_response(self.number, fields, end_stream=done)
+        if self._owner_unknown:
+            headers = (*headers, OWNER_UNKNOWN_HEADER)
+        self._responding = True
+        self._h2.send_response(self.number, headers, end_stream=done)
         if done:
             self._finish()
         else:
@@ -417,12 +417,12 @@ class TunneledRequest:
     def on_body(self, payload: bytes) -> None:
         self._h2.send_data(self.number, payload)
         self._tunnel.flush_soon()
-        self._tunnel.hold_back(self)
+        self._tunnel.apply_backpressure(self)
 
     def on_end(self, trailers: list[bytes]) -> None:
-        fields = field_pairs(passing_trailers(trailers))
-        if fields:
-            self._h2.send_trailers(self.number, fields)
+        headers = header_pairs(forwardable_trailers(trailers))
+        if headers:
+            self._h2.send_trailers(self.number, headers)
         else:
             self._h2.end_stream(self.number)
         self._finish()
@@ -431,21 +431,21 @@ class TunneledRequest:
         app, self._app = self._app, None
         assert isinstance(app, AppConnection)
         assert self._request is not None
-        if not self._key or not accepts(response, self._request.upgrade, self._key):
+        if not self._key or not is_valid_upgrade(response, self._request.upgrade, self._key):
             app.transport.abort()
-            self.on_fault("app_malformed", "the app did not answer the upgrade handshake")
+            self.on_error("app_malformed", "the app did not answer the upgrade handshake")
             return
         app.become_relay()
-        fields = [
-            field for field in field_pairs(response.lines) if field[0] != b"sec-websocket-accept"
+        headers = [
+            field for field in header_pairs(response.lines) if field[0] != b"sec-websocket-accept"
         ]
         if response.upgrade != (b"websocket",):
-            fields.append((SWITCHED, b"1"))
-        self._answering = True
-        self._h2.send_response(self.number, [(b":status", b"200"), *fields])
-        own = cast("asyncio.Transport", _StreamPipe(self._tunnel, self._h2, self))
-        relay = PipeEnd(own, _nothing, _nothing)
-        peer = PipeEnd(app.transport, _nothing, _nothing)
+            headers.append((SWITCHED_HEADER, b"1"))
+        self._responding = True
+        self._h2.send_response(self.number, [(b":status", b"200"), *headers])
+        stream_transport = cast("asyncio.Transport", _StreamPipe(self._tunnel, self._h2, self))
+        relay = PipeEnd(stream_transport, _noop, _noop)
+        peer = PipeEnd(app.transport, _noop, _noop)
         relay.peer = peer
         peer.peer = relay
         self._relay = relay
@@ -456,20 +456,20 @@ class TunneledRequest:
             peer.data_received(early)
         self._tunnel.flush_soon()
 
-    def on_fault(self, error: str, detail: str, *, sent: bool = True) -> None:
+    def on_error(self, error: str, detail: str, *, sent: bool = True) -> None:
         """Handle a missing, incomplete or malformed response from the app."""
         self._drop_app(clean=False)
-        if self._answering:
+        if self._responding:
             self.reset()
         else:
-            self._answer(502, error_body(502, error, detail), *fault_lines(error, sent=sent))
+            self._send_local_reply(502, error_body(502, error, detail), *error_headers(error, sent=sent))
 
     def on_refused(self) -> None:
         """Pass the app's refusal on, so that the gateway retries and does not blame the host."""
         self._drop_app(clean=False)
-        if self._answering:
+        if self._responding:
             self.reset()
-        elif self._tunnel.has(self):
+        elif self._tunnel.is_stream_open(self):
             self._h2.reset_stream(self.number, REFUSED_STREAM)
             self._tunnel.flush_soon()
 
@@ -479,17 +479,17 @@ class TunneledRequest:
         else:
             self._tunnel.resume(self)
 
-    def _answer(self, status: int, body: bytes, *lines: bytes) -> None:
+    def _send_local_reply(self, status: int, body: bytes, *lines: bytes) -> None:
         """Send a response generated by the host itself."""
-        fields = [
+        headers = [
             (b":status", b"%d" % status),
             (b"content-type", b"application/json"),
             (b"content-length", b"%d" % len(body)),
             (b"cache-control", b"no-store"),
-            *field_pairs(lines),
+            *header_pairs(lines),
         ]
         without_body = self._request is not None and self._request.method == b"HEAD"
-        self._h2.send_response(self.number, fields, end_stream=without_body)
+        self._h2.send_response(self.number, headers, end_stream=without_body)
         if not without_body:
             self._h2.send_data(self.number, body, end_stream=True)
         self._finish()
@@ -499,7 +499,7 @@ class TunneledRequest:
         self._tunnel.flush_soon()
         self._drop_app(clean=self._done)
         if not self._done:
-            self._tunnel.want_no_more(self)
+            self._tunnel.stop_receiving(self)
         if self.paused:
             self._tunnel.resume(self)
 
@@ -511,5 +511,5 @@ class _StreamPipe(StreamTransport):
         return default
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing: the gateway ends idle WebSockets."""

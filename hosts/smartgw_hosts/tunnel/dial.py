@@ -11,7 +11,7 @@ from smartgw_hosts import pinned_tls
 from smartgw_hosts.http.heads import (
     PASS,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     ResponseHead,
     parse_response,
@@ -20,23 +20,23 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tunnel.fields import field_pairs
+from smartgw_hosts.tunnel.fields import header_pairs
 from smartgw_hosts.tunnel.opening import (
     APP_URL_HEADER,
     PATH,
     PROTOCOL,
-    REMEDIES,
+    HANDSHAKE_FIXES,
     Greeting,
-    OpeningFault,
+    HandshakeReason,
     read_greeting,
 )
 from smartgw_hosts.tunnel.pins import PinnedKeys
 
 _BOUNDS: Final = Bounds(head=16_384)
-_BODY_BYTES: Final = 65_536
-_NAMES: Final = FieldNames(lambda _: PASS)
+_MAX_BODY_BYTES: Final = 65_536
+_NAMES: Final = HeaderClassifier(lambda _: PASS)
 _APP_URL: Final = re.compile(rb"https?://[\w.:-]{1,260}/")
-_LONGEST_WAIT: Final = 60
+_MAX_RETRY_AFTER_SECONDS: Final = 60
 _LOOPBACK: Final = ("127.", "::1")
 
 
@@ -52,7 +52,7 @@ class TunnelRefused(Exception):
     def __init__(self, status: int, reason: str, detail: str, wait: float) -> None:
         super().__init__(f"{status} {reason}: {detail}" if reason else f"status {status}")
         self.reason = reason
-        self.remedy = REMEDIES[OpeningFault(reason)] if reason in REMEDIES else ""
+        self.fix = HANDSHAKE_FIXES[HandshakeReason(reason)] if reason in HANDSHAKE_FIXES else ""
         self.wait = wait
 
 
@@ -84,7 +84,7 @@ class GatewayConnection(asyncio.Protocol):
     async def greet(self, url: Address) -> Greeting:
         """Ask for the gateway's greeting. Raises OSError, TunnelRefused."""
         head = b"GET %b HTTP/1.1\r\nHost: %b\r\n\r\n" % (PATH, url.authority.encode())
-        response, body = await self.ask(head)
+        response, body = await self.send_request(head)
         if response.status != 200:
             raise _refusal(response, body)
         try:
@@ -101,15 +101,15 @@ class GatewayConnection(asyncio.Protocol):
             b"POST %b HTTP/1.1\r\nHost: %b\r\nConnection: Upgrade\r\nUpgrade: %b\r\n"
             b"Content-Length: %d\r\n\r\n"
         ) % (PATH, url.authority.encode(), PROTOCOL, len(message))
-        response, body = await self.ask(head + message)
+        response, body = await self.send_request(head + message)
         if response.status != 101 or PROTOCOL not in response.upgrade:
             raise _refusal(response, body)
-        for name, value in field_pairs(response.lines):
+        for name, value in header_pairs(response.lines):
             if name == APP_URL_HEADER and _APP_URL.fullmatch(value):
                 self.app_url = value.decode()
         return self.transport, self._data
 
-    async def ask(self, request: bytes, *, bodiless: bool = False) -> tuple[ResponseHead, bytes]:
+    async def send_request(self, request: bytes, *, bodiless: bool = False) -> tuple[ResponseHead, bytes]:
         """Send a request and return the response. Raises OSError.
 
         Set `bodiless` if a 200 response has no body, as with CONNECT.
@@ -118,21 +118,21 @@ class GatewayConnection(asyncio.Protocol):
         while (end := self._data.find(b"\r\n\r\n")) < 0:
             if len(self._data) > _BOUNDS.head:
                 raise OSError("the response head is too large")
-            await self._more()
+            await self._wait_for_data()
         try:
             head = parse_response(self._data[:end], _NAMES, _BOUNDS, b"GET")
         except MessageRefused as refused:
             raise OSError(f"the response is not valid HTTP: {refused}") from None
         self._data = self._data[end + 4 :]
         length = 0 if bodiless and head.status == 200 else head.length
-        if length > _BODY_BYTES:
+        if length > _MAX_BODY_BYTES:
             raise OSError("the response body is too large")
         while len(self._data) < length:
-            await self._more()
+            await self._wait_for_data()
         body, self._data = self._data[: max(0, length)], self._data[max(0, length) :]
         return head, body
 
-    async def _more(self) -> None:
+    async def _wait_for_data(self) -> None:
         if self._ended:
             raise ConnectionResetError("the server closed the connection")
         self._changed.clear()
@@ -152,23 +152,23 @@ class GatewayDialer:
         self, pins: PinnedKeys, tls: ssl.SSLContext | None, *, insecure: bool = False
     ) -> None:
         self._pins = pins
-        self._tls = pinned_tls.sending() if pins.keys else tls
+        self._tls = pinned_tls.pinned_client_context() if pins.keys else tls
         self._insecure = insecure
         self._resolver = CachingResolver()
 
-    async def connect(self, url: Address, turn: int) -> GatewayConnection:
+    async def connect(self, url: Address, attempt: int) -> GatewayConnection:
         """Connect to a URL, rotating through its IP addresses by `attempt`. Raises OSError."""
         proxy = _proxy_for(url)
-        near = proxy or url
-        addresses = await self._resolver.resolve(near.host)
-        ip = addresses[turn % len(addresses)]
+        first_hop = proxy or url
+        addresses = await self._resolver.resolve(first_hop.host)
+        ip = addresses[attempt % len(addresses)]
         if url.scheme == "http" and not self._insecure and not ip.startswith(_LOOPBACK):
             raise OSError("connections without TLS are allowed only to this machine; use https://")
         loop = asyncio.get_running_loop()
-        _, connection = await loop.create_connection(GatewayConnection, ip, near.port)
+        _, connection = await loop.create_connection(GatewayConnection, ip, first_hop.port)
         try:
             if proxy is not None:
-                await _pass_proxy(connection, url, proxy)
+                await _connect_through_proxy(connection, url, proxy)
             if url.scheme == "https":
                 await self._secure(connection, url)
         except BaseException:
@@ -186,7 +186,7 @@ class GatewayDialer:
             raise ConnectionResetError("the server closed the connection")
         connection.transport = secured
         if self._pins.keys:
-            connection.key = pinned_tls.key_of(secured.get_extra_info("ssl_object"))
+            connection.key = pinned_tls.peer_public_key(secured.get_extra_info("ssl_object"))
             self._pins.verify(connection.key)
 
 
@@ -203,10 +203,10 @@ def _proxy_for(url: Address) -> _ForwardProxy | None:
     # Imported lazily, because it is slow to import.
     from urllib.request import getproxies, proxy_bypass
 
-    named = getproxies().get("https")
-    if url.scheme != "https" or not named or proxy_bypass(url.host):
+    proxy_url = getproxies().get("https")
+    if url.scheme != "https" or not proxy_url or proxy_bypass(url.host):
         return None
-    parts = urlsplit(named if "://" in named else f"http://{named}")
+    parts = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
     if parts.scheme != "http" or parts.hostname is None:
         raise OSError("HTTPS_PROXY must be http://host:port")
     credentials = b""
@@ -216,11 +216,11 @@ def _proxy_for(url: Address) -> _ForwardProxy | None:
     return _ForwardProxy(parts.hostname, parts.port or 80, credentials)
 
 
-async def _pass_proxy(connection: GatewayConnection, url: Address, proxy: _ForwardProxy) -> None:
+async def _connect_through_proxy(connection: GatewayConnection, url: Address, proxy: _ForwardProxy) -> None:
     """Have a forward proxy connect to the gateway (RFC 9110 9.3.6)."""
     target = url.authority.encode()
     head = b"CONNECT %b HTTP/1.1\r\nHost: %b\r\n%b\r\n" % (target, target, proxy.credentials)
-    response, _ = await connection.ask(head, bodiless=True)
+    response, _ = await connection.send_request(head, bodiless=True)
     if response.status != 200:
         raise OSError(f"the forward proxy {proxy.host} responded with status {response.status}")
 
@@ -231,11 +231,11 @@ def _refusal(response: ResponseHead, body: bytes) -> TunnelRefused:
         error = parse_object(body).get("error")
     except ValueError:
         error = None
-    told = error if isinstance(error, dict) else {}
-    reason, detail = str(told.get("reason", "")), ascii(told.get("detail", ""))[1:-1]
+    details = error if isinstance(error, dict) else {}
+    reason, detail = str(details.get("reason", "")), ascii(details.get("detail", ""))[1:-1]
     wait = next(
-        (value for name, value in field_pairs(response.lines) if name == b"retry-after"), b""
+        (value for name, value in header_pairs(response.lines) if name == b"retry-after"), b""
     )
-    known = reason if reason in set(OpeningFault) else ""
-    seconds = min(int(wait), _LONGEST_WAIT) if wait.isdigit() else 0
-    return TunnelRefused(response.status, known, detail[:500], seconds)
+    known_reason = reason if reason in set(HandshakeReason) else ""
+    seconds = min(int(wait), _MAX_RETRY_AFTER_SECONDS) if wait.isdigit() else 0
+    return TunnelRefused(response.status, known_reason, detail[:500], seconds)

@@ -9,11 +9,11 @@ from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import DROP, RequestHead
 from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM, Http2ClientSession, Pairs
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
-from smartgw_hosts.sidecar.upstream import BOUNDS, CONNECT_TIMEOUT, NAMES, AppPool, Client
+from smartgw_hosts.sidecar.upstream import BOUNDS, CONNECT_TIMEOUT, SIDECAR_HEADERS, AppPool, Client
 
-_STREAMS: Final = 250
+_MAX_STREAMS: Final = 250
 """Maximum number of requests on a connection, unless the app allows fewer."""
-_WINDOW: Final = 262_144
+_WINDOW_BYTES: Final = 262_144
 
 
 class Http2Requester(Client, Protocol):
@@ -22,11 +22,11 @@ class Http2Requester(Client, Protocol):
     def on_refused(self) -> None:
         """Handle a request that the app has certainly not processed (RFC 9113 8.7)."""
 
-    def on_fields(self, fields: Pairs, done: bool) -> None:
+    def on_headers(self, headers: Pairs, done: bool) -> None:
         """Process the head of a response. `done`: there is no body."""
 
 
-class Http2Apps:
+class Http2AppPool:
     """The HTTP/2 connections to an app. `pool` opens them and tracks whether the app is up."""
 
     def __init__(self, pool: AppPool, flush_queue: FlushQueue) -> None:
@@ -77,32 +77,32 @@ class Http2Apps:
 class AppSession(Http2ClientSession["AppStream"]):
     """An HTTP/2 connection to the app. `settled` resolves on SETTINGS, or fails on close."""
 
-    __slots__ = ("_apps", "_most", "settled")
+    __slots__ = ("_apps", "_max_streams", "settled")
 
     def __init__(
-        self, apps: Http2Apps, flush_queue: FlushQueue, loop: asyncio.AbstractEventLoop
+        self, apps: Http2AppPool, flush_queue: FlushQueue, loop: asyncio.AbstractEventLoop
     ) -> None:
-        super().__init__(flush_queue, loop, BOUNDS, _STREAMS, _WINDOW)
+        super().__init__(flush_queue, loop, BOUNDS, _MAX_STREAMS, _WINDOW_BYTES)
         self.settled: asyncio.Future[None] = loop.create_future()
         self._apps = apps
-        self._most = _STREAMS
+        self._max_streams = _MAX_STREAMS
 
     @property
     def has_room(self) -> bool:
         """Whether the connection can accept another request."""
-        open_ = not (self._leaving or self._closing) and self._h2.can_send_request
-        return open_ and len(self.streams) < self._most
+        open_ = not (self._draining or self._closing) and self._h2.can_send_request
+        return open_ and len(self.streams) < self._max_streams
 
     @property
-    def takes_websockets(self) -> bool:
+    def supports_websockets(self) -> bool:
         """Whether the app supports WebSockets over HTTP/2 (RFC 8441 3)."""
         return self._h2.remote_settings[ngh2.Setting.ENABLE_CONNECT_PROTOCOL] == 1
 
-    def open(self, stream: "AppStream", fields: Pairs) -> ngh2.Connection:
+    def open(self, stream: "AppStream", headers: Pairs) -> ngh2.Connection:
         """Send the head of a request."""
-        stream.number = self._h2.send_request(fields)
+        stream.number = self._h2.send_request(headers)
         self.streams[stream.number] = stream
-        self._allow_windows(1)
+        self._add_window_update_credit(1)
         self.flush_soon()
         return self._h2
 
@@ -117,12 +117,12 @@ class AppSession(Http2ClientSession["AppStream"]):
     def count_flood(self) -> None:
         """Do nothing: the connection ends, and the next request opens another."""
 
-    def _settle(self) -> None:
-        self._most = min(_STREAMS, self._h2.remote_settings[ngh2.Setting.MAX_CONCURRENT_STREAMS])
+    def _apply_settings(self) -> None:
+        self._max_streams = min(_MAX_STREAMS, self._h2.remote_settings[ngh2.Setting.MAX_CONCURRENT_STREAMS])
         if not self.settled.done():
             self.settled.set_result(None)
 
-    def _rest(self) -> None:
+    def _on_streams_closed(self) -> None:
         """Do nothing: the connection stays open for the next request."""
 
     def _end(self) -> None:
@@ -151,26 +151,26 @@ class AppStream:
 
     # ---- sending to the app ----
 
-    def ask(self, client: Http2Requester, request: RequestHead, fields: Pairs) -> None:
+    def send_request(self, client: Http2Requester, request: RequestHead, headers: Pairs) -> None:
         """Send a request head. The response goes to `client`."""
-        if fields[0][1] == b"CONNECT" and not self._session.takes_websockets:
-            client.on_fault(
+        if headers[0][1] == b"CONNECT" and not self._session.supports_websockets:
+            client.on_error(
                 "app_malformed", "the app does not support WebSockets over HTTP/2", sent=False
             )
             return
         self._client = client
-        self._h2 = self._session.open(self, _passing(tuple(without_connection_auth(fields))))
+        self._h2 = self._session.open(self, _forwardable(tuple(without_connection_auth(headers))))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
-        if payload and self._session.has(self):
+        if payload and self._session.is_stream_open(self):
             self._h2.send_data(self.number, payload)
             self._session.flush_soon()
-            self._session.hold_back(self)
+            self._session.apply_backpressure(self)
 
     def send_end(self, trailers: list[bytes]) -> None:
         """End the request body."""
-        if self._session.has(self):
+        if self._session.is_stream_open(self):
             pairs = [line.partition(b": ")[::2] for line in trailers]
             if pairs:
                 self._h2.send_trailers(self.number, pairs)
@@ -213,13 +213,13 @@ class AppStream:
         if client is not None:
             if done:
                 self._client = None
-            client.on_fields(_passing(fields), done)
+            client.on_headers(_forwardable(fields), done)
 
     def take_body(self, payload: bytes, done: bool) -> None:
         """Process a part of the response body."""
         if payload and self._client is not None:
             self._client.on_body(payload)
-        self._session.took(self, len(payload))
+        self._session.consume(self, len(payload))
         if done:
             self.take_end([])
 
@@ -235,11 +235,11 @@ class AppStream:
         if client is not None and error == REFUSED_STREAM:
             client.on_refused()
         elif client is not None:
-            client.on_fault(
+            client.on_error(
                 "app_closed", "the app closed the stream before completing its response"
             )
 
 
-def _passing(fields: Pairs) -> Pairs:
+def _forwardable(headers: Pairs) -> Pairs:
     """Remove the headers that only gateways and sidecars may send."""
-    return tuple(pair for pair in fields if pair[0][:1] == b":" or NAMES[pair[0]] != DROP)
+    return tuple(pair for pair in headers if pair[0][:1] == b":" or SIDECAR_HEADERS[pair[0]] != DROP)

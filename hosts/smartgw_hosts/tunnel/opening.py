@@ -14,10 +14,10 @@ from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.messages import (
-    BusMessageRefused,
+    HostMessageRefused,
     Description,
     Message,
-    MessageFault,
+    RejectionReason,
     MessageKind,
 )
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -28,16 +28,16 @@ APP_URL_HEADER: Final = b"smartgw-app-url"
 """The header of the 101 response that tells a host the URL of its app."""
 PROTOCOL: Final = b"smartgw-tunnel/1"
 """The protocol that the second request upgrades to."""
-MESSAGE_BYTES: Final = 8_192
+MAX_HANDSHAKE_BYTES: Final = 8_192
 NONCE_BYTES: Final = 32
-PLACE_BYTES: Final = 8
+REPLICA_ID_BYTES: Final = 8
 MAX_PINS: Final = 16
 """A cluster has two keys during a rotation. Gateways with different directories may list more."""
 
 _CONTEXT: Final = b"smartgw/tunnel/v1"
 
 
-class OpeningFault(StrEnum):
+class HandshakeReason(StrEnum):
     """The reason why a handshake was rejected (contract 13.3, 13.5, 13.12)."""
 
     UPGRADE_REQUIRED = "upgrade_required"
@@ -62,53 +62,53 @@ class OpeningFault(StrEnum):
     OVERLOADED = "overloaded"
 
 
-STATUS: Final = {
-    OpeningFault.UPGRADE_REQUIRED: 426,
-    OpeningFault.LENGTH_REQUIRED: 411,
-    OpeningFault.OVERSIZE: 413,
-    OpeningFault.MALFORMED: 400,
-    OpeningFault.UNSIGNED: 400,
-    OpeningFault.BAD_KEY: 400,
-    OpeningFault.BAD_ADDRESS: 400,
-    OpeningFault.BAD_NONCE: 409,
-    OpeningFault.WRONG_CLUSTER: 403,
-    OpeningFault.WRONG_ADDRESS: 403,
-    OpeningFault.NOT_READY: 503,
-    OpeningFault.NOT_ENROLLED: 403,
-    OpeningFault.BAD_SIGNATURE: 403,
-    OpeningFault.TOKEN_OVER: 403,
-    OpeningFault.STATE_UNAVAILABLE: 503,
-    OpeningFault.EXPIRED_ENROLLMENT: 403,
-    OpeningFault.APP_REFUSED: 403,
-    OpeningFault.SUPERSEDED_BOOT: 409,
-    OpeningFault.TOO_MANY: 429,
-    OpeningFault.OVERLOADED: 503,
+HANDSHAKE_STATUS: Final = {
+    HandshakeReason.UPGRADE_REQUIRED: 426,
+    HandshakeReason.LENGTH_REQUIRED: 411,
+    HandshakeReason.OVERSIZE: 413,
+    HandshakeReason.MALFORMED: 400,
+    HandshakeReason.UNSIGNED: 400,
+    HandshakeReason.BAD_KEY: 400,
+    HandshakeReason.BAD_ADDRESS: 400,
+    HandshakeReason.BAD_NONCE: 409,
+    HandshakeReason.WRONG_CLUSTER: 403,
+    HandshakeReason.WRONG_ADDRESS: 403,
+    HandshakeReason.NOT_READY: 503,
+    HandshakeReason.NOT_ENROLLED: 403,
+    HandshakeReason.BAD_SIGNATURE: 403,
+    HandshakeReason.TOKEN_OVER: 403,
+    HandshakeReason.STATE_UNAVAILABLE: 503,
+    HandshakeReason.EXPIRED_ENROLLMENT: 403,
+    HandshakeReason.APP_REFUSED: 403,
+    HandshakeReason.SUPERSEDED_BOOT: 409,
+    HandshakeReason.TOO_MANY: 429,
+    HandshakeReason.OVERLOADED: 503,
 }
 """The status of each refusal."""
-REMEDIES: Final = {
-    OpeningFault.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
-    OpeningFault.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
-    OpeningFault.NOT_ENROLLED: "enroll the host with this key: smartgw enrollments create",
-    OpeningFault.BAD_SIGNATURE: "use the key file whose public key is enrolled",
-    OpeningFault.TOKEN_OVER: "create a new token: smartgw join-tokens create",
-    OpeningFault.EXPIRED_ENROLLMENT: "enroll the host again: smartgw enrollments create",
-    OpeningFault.APP_REFUSED: "allow the app in the host's enrollment",
+HANDSHAKE_FIXES: Final = {
+    HandshakeReason.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
+    HandshakeReason.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
+    HandshakeReason.NOT_ENROLLED: "enroll the host with this key: smartgw enrollments create",
+    HandshakeReason.BAD_SIGNATURE: "use the key file whose public key is enrolled",
+    HandshakeReason.TOKEN_OVER: "create a new token: smartgw join-tokens create",
+    HandshakeReason.EXPIRED_ENROLLMENT: "enroll the host again: smartgw enrollments create",
+    HandshakeReason.APP_REFUSED: "allow the app in the host's enrollment",
 }
 """Fixes for the operator. Other rejections are either retried or indicate a protocol error."""
 
 
-class OpeningRefused(ValueError):
+class HandshakeRefused(ValueError):
     """A handshake was rejected. `detail` is printable ASCII for the host's log."""
 
-    def __init__(self, fault: OpeningFault, detail: str) -> None:
-        super().__init__(f"{fault}: {detail}")
-        self.fault = fault
+    def __init__(self, reason: HandshakeReason, detail: str) -> None:
+        super().__init__(f"{reason}: {detail}")
+        self.reason = reason
         self.detail = detail
 
     @property
     def status(self) -> int:
         """The status of the response."""
-        return STATUS[self.fault]
+        return HANDSHAKE_STATUS[self.reason]
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,13 +121,13 @@ class Greeting:
     """
 
     cluster: str
-    place: str
+    replica: str
     nonce: str
 
     def encode(self) -> bytes:
         """Return the greeting as JSON."""
-        members = {"cluster": self.cluster, "place": self.place, "nonce": self.nonce}
-        return json.dumps(members).encode()
+        document = {"cluster": self.cluster, "place": self.replica, "nonce": self.nonce}
+        return json.dumps(document).encode()
 
 
 def parse_keys(value: object, limit: int = MAX_PINS) -> tuple[PublicKey, ...]:
@@ -143,15 +143,15 @@ def parse_keys(value: object, limit: int = MAX_PINS) -> tuple[PublicKey, ...]:
 
 def read_greeting(data: bytes) -> Greeting:
     """Parse a greeting. Raises ValueError."""
-    members = parse_object(data)
-    cluster, place, nonce = (members.get(name) for name in ("cluster", "place", "nonce"))
+    document = parse_object(data)
+    cluster, replica, nonce = (document.get(name) for name in ("cluster", "place", "nonce"))
     if not isinstance(nonce, str) or len(decode64(nonce)) != NONCE_BYTES:
         raise ValueError(f"nonce: must be {NONCE_BYTES} bytes in base64url")
-    return Greeting(check_id("cluster id", cluster), check_id("place", place), nonce)
+    return Greeting(check_id("cluster id", cluster), check_id("place", replica), nonce)
 
 
 @dataclass(frozen=True, slots=True)
-class TunnelOpening:
+class TunnelHandshake:
     """A well-formed message that opens a tunnel. Nothing in it is verified.
 
     Attributes:
@@ -178,7 +178,7 @@ class TunnelOpening:
         return key.verify(_CONTEXT, self.signed, self.signature)
 
 
-def encode_opening(
+def encode_handshake(
     message: Message,
     greeting: Greeting,
     identity: Identity,
@@ -186,57 +186,57 @@ def encode_opening(
     pins: Iterable[PublicKey] | None = None,
 ) -> bytes:
     """Sign the message that opens a tunnel. Our own HTTP/2 server allows any number of resets."""
-    members = messages.members_of(message)
-    members |= {"cluster": greeting.cluster, "nonce": greeting.nonce, "resets": 0}
+    document = messages.message_to_json(message)
+    document |= {"cluster": greeting.cluster, "nonce": greeting.nonce, "resets": 0}
     if token is not None:
-        members["token"] = token
+        document["token"] = token
     if pins is not None:
-        members["pins"] = sorted(key.text for key in pins)
-    return messages.sign(_subject(greeting.cluster, message.host_id), members, _CONTEXT, identity)
+        document["pins"] = sorted(key.text for key in pins)
+    return messages.sign(_subject(greeting.cluster, message.host_id), document, _CONTEXT, identity)
 
 
-def opening_length(request: RequestHead) -> int:
-    """Return the length of the message that follows this head. Raises OpeningRefused."""
+def handshake_length(request: RequestHead) -> int:
+    """Return the length of the message that follows this head. Raises HandshakeRefused."""
     if PROTOCOL not in request.upgrade:
         detail = f"needs Connection: Upgrade and Upgrade: {PROTOCOL.decode()}"
-        raise OpeningRefused(OpeningFault.UPGRADE_REQUIRED, detail)
-    told = any(line[:15].lower() == b"content-length:" for line in request.lines)
-    if request.length < 0 or not told:
-        raise OpeningRefused(OpeningFault.LENGTH_REQUIRED, "needs a Content-Length")
-    if request.length > MESSAGE_BYTES:
-        detail = f"the message is {request.length} bytes; the maximum is {MESSAGE_BYTES}"
-        raise OpeningRefused(OpeningFault.OVERSIZE, detail)
+        raise HandshakeRefused(HandshakeReason.UPGRADE_REQUIRED, detail)
+    has_length = any(line[:15].lower() == b"content-length:" for line in request.lines)
+    if request.length < 0 or not has_length:
+        raise HandshakeRefused(HandshakeReason.LENGTH_REQUIRED, "needs a Content-Length")
+    if request.length > MAX_HANDSHAKE_BYTES:
+        detail = f"the message is {request.length} bytes; the maximum is {MAX_HANDSHAKE_BYTES}"
+        raise HandshakeRefused(HandshakeReason.OVERSIZE, detail)
     return request.length
 
 
-def read_opening(data: bytes, length: int) -> TunnelOpening:
+def read_handshake(data: bytes, length: int) -> TunnelHandshake:
     """Parse the message in `data`, which holds everything received after the request head.
 
     Raises HandshakeRefused.
     """
     if len(data) != length:
-        raise OpeningRefused(OpeningFault.MALFORMED, "other bytes follow the message")
+        raise HandshakeRefused(HandshakeReason.MALFORMED, "other bytes follow the message")
     try:
-        members, signature, body = messages.parse_payload(data)
-        cluster = check_id("cluster id", members.get("cluster"))
-        nonce, token, resets = (members.get(name) for name in ("nonce", "token", "resets"))
+        document, signature, body = messages.parse_payload(data)
+        cluster = check_id("cluster id", document.get("cluster"))
+        nonce, token, resets = (document.get(name) for name in ("nonce", "token", "resets"))
         if type(nonce) is not str:
             raise ValueError("nonce: must be a string")
         if token is not None and type(token) is not str:
             raise ValueError("token: must be a string")
         if resets is not None and not (type(resets) is int and resets >= 0):
             raise ValueError("resets: must be a non-negative integer")
-        pins = parse_keys(members["pins"]) if "pins" in members else None
-        claims = messages.read_message(members, MessageKind.ANNOUNCE)
-    except BusMessageRefused as refused:
-        many = refused.reason is MessageFault.TOO_MANY
-        fault = OpeningFault.MALFORMED if many else OpeningFault(refused.reason)
-        raise OpeningRefused(fault, refused.detail) from None
+        pins = parse_keys(document["pins"]) if "pins" in document else None
+        claims = messages.read_message(document, MessageKind.ANNOUNCE)
+    except HostMessageRefused as refused:
+        too_many = refused.reason is RejectionReason.TOO_MANY
+        reason = HandshakeReason.MALFORMED if too_many else HandshakeReason(refused.reason)
+        raise HandshakeRefused(reason, refused.detail) from None
     except ValueError as error:
-        raise OpeningRefused(OpeningFault.MALFORMED, str(error)) from None
+        raise HandshakeRefused(HandshakeReason.MALFORMED, str(error)) from None
     assert claims.description is not None, "an announcement always has a description"
     signed = messages.signed_bytes(_subject(cluster, claims.host_id), body)
-    return TunnelOpening(
+    return TunnelHandshake(
         claims, claims.description, cluster, nonce, token, resets, signed, signature, pins
     )
 

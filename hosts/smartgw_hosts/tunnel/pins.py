@@ -78,7 +78,7 @@ class PinnedKeys:
         if not keys or len(keys) > MAX_PINS:
             return False
         if keys != self.keys:
-            _log.info("the cluster's keys are now %s", _names(keys))
+            _log.info("the cluster's keys are now %s", _format_keys(keys))
             retired = (key for key in (*self._retired, *self.keys) if key not in keys)
             self._retired = tuple(retired)[-_MAX_RETIRED:]
             self.keys = keys
@@ -144,8 +144,8 @@ class PinnedKeys:
                 "`smartgw cluster-keys` on a gateway shows that key, restart this host with that "
                 "key as --pin, or with a new join string"
             )
-        raise OSError(f"the server does not prove the pinned key {_names(self.keys)}: {cause}")
+        raise OSError(f"the server does not prove the pinned key {_format_keys(self.keys)}: {cause}")
 
 
-def _names(keys: Iterable[PublicKey]) -> str:
+def _format_keys(keys: Iterable[PublicKey]) -> str:
     return ", ".join(sorted(key.text for key in keys))

@@ -18,40 +18,40 @@ from smartgw_hosts.tunnel.opening import parse_keys
 
 PATH: Final = b"/.well-known/smartgw/places"
 """The path of the PUT request that lists the replicas."""
-PLACES_BYTES: Final = 1 << 20
-MOST_UNMET: Final = 20
+MAX_REPLICA_LIST_BYTES: Final = 1 << 20
+MAX_MISSED_DIALS: Final = 20
 """Consecutive dials that may miss a replica before it is reported as unreached."""
 
 MAX_KNOWN_URLS: Final = 256
 RETIRED_SECONDS: Final = 86_400.0
 """How long a search includes the URL of a gateway that has left, because it may start again."""
 
-_LONGEST: Final = 30.0
+_MAX_PAUSE: Final = 30.0
 _SEARCH_PAUSE: Final = 10.0
 """Longest pause between the dials of a search."""
 _URGENT_SEARCH_PAUSE: Final = 2.0
 """Longest pause between search dials while a gateway process is known to be missing."""
-_SOON: Final = 0.2
+_REDIAL_PAUSE: Final = 0.2
 """Longest pause after a dial that reached a replica that already has enough tunnels."""
 
 
-def read_places(data: bytes) -> dict[str, str | None]:
+def read_replicas(data: bytes) -> dict[str, str | None]:
     """Return the replicas that a gateway listed, each with its URL if it has one.
 
     Raises ValueError.
     """
-    if len(data) > PLACES_BYTES:
-        raise ValueError(f"more than {PLACES_BYTES} bytes")
+    if len(data) > MAX_REPLICA_LIST_BYTES:
+        raise ValueError(f"more than {MAX_REPLICA_LIST_BYTES} bytes")
     listed = parse_object(data).get("places")
-    if not isinstance(listed, list) or not all(isinstance(one, dict) for one in listed):
+    if not isinstance(listed, list) or not all(isinstance(entry, dict) for entry in listed):
         raise ValueError("places: must be a list of objects")
-    found: dict[str, str | None] = {}
-    for one in listed:
-        url = one.get("url")
+    result: dict[str, str | None] = {}
+    for entry in listed:
+        url = entry.get("url")
         if url is not None and not isinstance(url, str):
             raise ValueError("url: must be a string")
-        found[check_id("place", one.get("id"))] = None if url is None else str(parse_address(url))
-    return found
+        result[check_id("place", entry.get("id"))] = None if url is None else str(parse_address(url))
+    return result
 
 
 def read_search(data: bytes) -> list[str] | None:
@@ -98,11 +98,11 @@ class TunnelPlan:
     def __init__(self, wanted: int, known_urls: Iterable[str] = ()) -> None:
         """Plan `wanted` tunnels per replica. `known_urls` were saved by an earlier process."""
         self._wanted = wanted
-        self._told: dict[str, Mapping[str, str | None]] = {}
-        self._standing: dict[str, int] = {}
+        self._replica_lists: dict[str, Mapping[str, str | None]] = {}
+        self._tunnel_counts: dict[str, int] = {}
         self._targets: dict[str | None, _Target] = {None: _Target()}
         self._missed: dict[str, int] = {}
-        self.unmet: frozenset[str] = frozenset()
+        self.unreached: frozenset[str] = frozenset()
         self._incomplete: set[str] = set()
         # For each gateway URL, when a complete list first omitted it.
         self._retired_at: dict[str, float | None] = {}
@@ -112,33 +112,33 @@ class TunnelPlan:
 
     # ---- events ----
 
-    def told(
+    def record_replicas(
         self,
-        teller: str,
-        places: Mapping[str, str | None],
+        sender: str,
+        replicas: Mapping[str, str | None],
         search: Collection[str] | None = None,
     ) -> None:
         """Record the replicas listed by the gateway `sender`.
 
         `search` is the result of `read_search`.
         """
-        known = {place for told in self._told.values() for place in told}
-        self._told[teller] = places
+        known = {replica for record_replicas in self._replica_lists.values() for replica in record_replicas}
+        self._replica_lists[sender] = replicas
         self._common_failed = False
-        self._remember(url for url in (*places.values(), *(search or ())) if url is not None)
+        self._remember(url for url in (*replicas.values(), *(search or ())) if url is not None)
         if search is None:
-            self._incomplete.discard(teller)
+            self._incomplete.discard(sender)
         else:
-            self._incomplete.add(teller)
-        count = len({place for told in self._told.values() for place in told})
+            self._incomplete.add(sender)
+        count = len({replica for record_replicas in self._replica_lists.values() for replica in record_replicas})
         self.expected = max(self.expected, count) if self.searching else count
         for target in self._targets.values():
             target.failures = 0
-        for place in places.keys() - known:
+        for replica in replicas.keys() - known:
             # Earlier wasted dials were meant for a different process at this URL.
-            if (one := self._targets.get(places[place])) is not None:
-                one.idle = 0
-                one.due = float("-inf")
+            if (entry := self._targets.get(replicas[replica])) is not None:
+                entry.idle = 0
+                entry.due = float("-inf")
 
     def _remember(self, urls: Iterable[str]) -> None:
         for url in urls:
@@ -147,64 +147,64 @@ class TunnelPlan:
             if len(self._retired_at) > MAX_KNOWN_URLS:
                 del self._retired_at[next(iter(self._retired_at))]
 
-    def opened(self, place: str) -> None:
+    def opened(self, replica: str) -> None:
         """Record a new tunnel."""
-        self._standing[place] = self._standing.get(place, 0) + 1
+        self._tunnel_counts[replica] = self._tunnel_counts.get(replica, 0) + 1
 
-    def ended(self, place: str, now: float, spread: float, *, served: bool) -> None:
+    def ended(self, replica: str, now: float, spread: float, *, served: bool) -> None:
         """Record that a tunnel closed. `served` is true if its gateway had listed the replicas.
 
         The next dial happens at a random time within a second, or later after failures.
         """
-        left = self._standing.get(place, 0) - 1
-        if left > 0:
-            self._standing[place] = left
+        remaining = self._tunnel_counts.get(replica, 0) - 1
+        if remaining > 0:
+            self._tunnel_counts[replica] = remaining
         else:
-            self._standing.pop(place, None)
-            self.forget(place)
+            self._tunnel_counts.pop(replica, None)
+            self.forget(replica)
         for target in self._targets.values():
             failures = 0 if served else target.failures
-            target.due = max(target.due, now + spread * _pause(failures))
+            target.due = max(target.due, now + spread * _max_pause(failures))
             target.failures = failures + 1
 
-    def forget(self, place: str) -> None:
+    def forget(self, replica: str) -> None:
         """Discard the list from a gateway that has no tunnels left, including outdated ones."""
-        self._told.pop(place, None)
-        self._incomplete.discard(place)
+        self._replica_lists.pop(replica, None)
+        self._incomplete.discard(replica)
 
     def renew(self) -> None:
         """Require new tunnels to every replica, because the host description has changed."""
-        self._standing.clear()
+        self._tunnel_counts.clear()
 
-    def has_enough(self, place: str) -> bool:
+    def has_enough(self, replica: str) -> bool:
         """Return whether a replica has enough tunnels."""
-        return self._standing.get(place, 0) >= self._wanted
+        return self._tunnel_counts.get(replica, 0) >= self._wanted
 
-    def met(self, place: str) -> None:
+    def record_reached(self, replica: str) -> None:
         """Record that a dial to the configured URLs reached this replica."""
-        self._missed = {one: self._missed.get(one, 0) + 1 for one in self.missing() if one != place}
-        self.unmet = frozenset(one for one, count in self._missed.items() if count >= MOST_UNMET)
+        self._missed = {entry: self._missed.get(entry, 0) + 1 for entry in self.missing() if entry != replica}
+        self.unreached = frozenset(entry for entry, count in self._missed.items() if count >= MAX_MISSED_DIALS)
 
     def dialed(self, target: str | None, now: float, spread: float, *, useful: bool) -> None:
         """Record a dial that reached a gateway. `useful` is true if it opened a tunnel."""
-        one = self._targets[target]
-        one.dialing = False
-        one.idle = 0 if useful else one.idle + 1
+        entry = self._targets[target]
+        entry.dialing = False
+        entry.idle = 0 if useful else entry.idle + 1
         if useful:
-            one.due = now
-        elif one.idle <= MOST_UNMET:
+            entry.due = now
+        elif entry.idle <= MAX_MISSED_DIALS:
             # A worker briefly stops accepting after it answers, so every other dial is immediate.
-            pause = _SOON * (one.idle % 2 == 0) if any(self._told.values()) else 1.0
-            one.due = now + spread * pause
+            pause = _REDIAL_PAUSE * (entry.idle % 2 == 0) if any(self._replica_lists.values()) else 1.0
+            entry.due = now + spread * pause
         else:
-            one.due = now + spread * self._backoff(one.idle - MOST_UNMET)
+            entry.due = now + spread * self._backoff(entry.idle - MAX_MISSED_DIALS)
 
     def failed(self, target: str | None, now: float, spread: float, wait: float = 0.0) -> None:
         """Record a failed dial. `wait` is the delay in seconds that the gateway requested."""
-        one = self._targets[target]
-        one.dialing = False
-        one.due = now + wait + spread * self._backoff(one.failures)
-        one.failures += 1
+        entry = self._targets[target]
+        entry.dialing = False
+        entry.due = now + wait + spread * self._backoff(entry.failures)
+        entry.failures += 1
         if target is None:
             self._common_failed = True
 
@@ -215,9 +215,9 @@ class TunnelPlan:
         started.
         """
         if not self.searching:
-            return _pause(attempts)
+            return _max_pause(attempts)
         missing = self.reached < self.expected
-        return min(_pause(attempts), _URGENT_SEARCH_PAUSE if missing else _SEARCH_PAUSE)
+        return min(_max_pause(attempts), _URGENT_SEARCH_PAUSE if missing else _SEARCH_PAUSE)
 
     # ---- decisions ----
 
@@ -229,13 +229,13 @@ class TunnelPlan:
     @property
     def reached(self) -> int:
         """The number of replicas that have a tunnel."""
-        return len(self._standing)
+        return len(self._tunnel_counts)
 
     @property
     def search_failing(self) -> bool:
         """Whether a search has failed to find a lost replica in `MAX_MISSED_DIALS` dials."""
         dials = self._targets[None].idle
-        return self.searching and self.reached < self.expected and dials >= MOST_UNMET
+        return self.searching and self.reached < self.expected and dials >= MAX_MISSED_DIALS
 
     def known_urls(self) -> list[str]:
         """Return the URLs of the gateways that belong to the cluster, as far as known."""
@@ -243,32 +243,32 @@ class TunnelPlan:
 
     def missing(self) -> dict[str, str | None]:
         """Return the known replicas that need more tunnels."""
-        known = {place: url for places in self._told.values() for place, url in places.items()}
-        return {place: url for place, url in known.items() if not self.has_enough(place)}
+        known = {replica: url for replicas in self._replica_lists.values() for replica, url in replicas.items()}
+        return {replica: url for replica, url in known.items() if not self.has_enough(replica)}
 
     def start(self, now: float) -> list[str | None]:
         """Return the targets to dial now. Each needs `dialed` or `failed` afterwards."""
         self._retire_urls(now)
-        found: list[str | None] = []
+        result: list[str | None] = []
         for target in self._needed():
-            one = self._targets.setdefault(target, _Target())
-            if not one.dialing and one.due <= now:
-                one.dialing = True
-                found.append(target)
-        return found
+            entry = self._targets.setdefault(target, _Target())
+            if not entry.dialing and entry.due <= now:
+                entry.dialing = True
+                result.append(target)
+        return result
 
     def pause(self, now: float) -> float | None:
         """Return the seconds until the next dial is due, or None if none is scheduled."""
-        due = [one.due for target in self._needed() if not (one := self._target(target)).dialing]
+        due = [entry.due for target in self._needed() if not (entry := self._target(target)).dialing]
         return max(0.0, min(due) - now) if due else None
 
     def _retire_urls(self, now: float) -> None:
         """Retire the URLs that complete lists omit, and forget those that retired long ago."""
-        complete = any(self._told.values()) and not self.searching
-        named = {url for places in self._told.values() for url in places.values()}
+        complete = any(self._replica_lists.values()) and not self.searching
+        listed_urls = {url for replicas in self._replica_lists.values() for url in replicas.values()}
         for url, retired_at in list(self._retired_at.items()):
             if retired_at is None:
-                if complete and url not in named:
+                if complete and url not in listed_urls:
                     self._retired_at[url] = now
             elif now >= retired_at + RETIRED_SECONDS:
                 del self._retired_at[url]
@@ -279,21 +279,21 @@ class TunnelPlan:
     def _needed(self) -> Iterable[str | None]:
         """Return the targets that lead to missing replicas."""
         needed = set(self.missing().values())
-        if not any(self._told.values()):
+        if not any(self._replica_lists.values()):
             # This also applies while the only gateway drains, because another may replace it at
             # that address.
             needed.add(None)
-        if self.searching or (self._common_failed and not any(self._told.values())):
+        if self.searching or (self._common_failed and not any(self._replica_lists.values())):
             # A connected gateway names all of its own processes, so its URL needs no search.
-            connected = {places.get(teller) for teller, places in self._told.items()}
+            connected = {replicas.get(sender) for sender, replicas in self._replica_lists.items()}
             needed.add(None)
             needed.update(self._retired_at.keys() - connected)
-        for target in [one for one in self._targets if one is not None and one not in needed]:
+        for target in [entry for entry in self._targets if entry is not None and entry not in needed]:
             if not self._targets[target].dialing:
                 del self._targets[target]
         return needed
 
 
-def _pause(failures: int) -> float:
+def _max_pause(failures: int) -> float:
     """Return the maximum pause after this many failures."""
-    return float(min(1 << min(failures, 10), _LONGEST))
+    return float(min(1 << min(failures, 10), _MAX_PAUSE))

@@ -2,13 +2,13 @@
 
 from typing import Final
 
-FIRST_WINDOW: Final = 65_536
-LAST_WINDOW: Final = 4_194_304
-GROWN: Final = 67_108_864
+INITIAL_WINDOW_BYTES: Final = 65_536
+MAX_WINDOW_BYTES: Final = 4_194_304
+GROWTH_BUDGET_BYTES: Final = 67_108_864
 """Total growth budget in bytes, shared by all windows in one `WindowBudget`."""
 MAX_STREAMS: Final = 10_000
 """Streams at a time on a tunnel, including WebSockets and event streams (contract 13.8)."""
-TUNNEL_WINDOW: Final = MAX_STREAMS * FIRST_WINDOW + GROWN
+TUNNEL_WINDOW: Final = MAX_STREAMS * INITIAL_WINDOW_BYTES + GROWTH_BUDGET_BYTES
 """The connection window of a tunnel. It is large enough for all streams, so a stalled stream ties
 up only its own window, no matter how much the others have grown.
 """
@@ -20,7 +20,7 @@ Otherwise long-lived streams with little traffic would exhaust the growth budget
 """
 
 
-class Windows:
+class WindowBudget:
     """The growth budget for one kind of window in a process: tunnels, hosts or clients.
 
     Attributes:
@@ -28,10 +28,10 @@ class Windows:
         grown: bytes of growth used by each holder.
     """
 
-    __slots__ = ("grown", "left")
+    __slots__ = ("grown", "remaining")
 
     def __init__(self) -> None:
-        self.left = GROWN
+        self.remaining = GROWTH_BUDGET_BYTES
         self.grown: dict[str, int] = {}
 
 
@@ -41,31 +41,31 @@ class GrowingWindow:
     One `holder`, such as a tenant, can never use more of the budget than remains for others.
     """
 
-    __slots__ = ("_all", "_first", "_holder", "_passed", "_since", "size")
+    __slots__ = ("_budget", "_initial_size", "_holder", "_received", "_since", "size")
 
-    def __init__(self, windows: Windows, holder: str = "", first: int = FIRST_WINDOW) -> None:
-        self._all = windows
+    def __init__(self, windows: WindowBudget, holder: str = "", initial_size: int = INITIAL_WINDOW_BYTES) -> None:
+        self._budget = windows
         self._holder = holder
-        self._first = first
-        self._passed = 0
+        self._initial_size = initial_size
+        self._received = 0
         self._since = 0.0
-        self.size = first
+        self.size = initial_size
 
-    def passed(self, size: int, *, paused: bool, now: float = 0.0) -> bool:
+    def record_received(self, size: int, *, paused: bool, now: float = 0.0) -> bool:
         """Record received bytes. Return whether the window has grown to the new `size`.
 
         `paused`: the reader does not keep up. `now`: monotonic seconds.
         """
-        if not self._passed or now - self._since > _FILL_SECONDS:
-            self._passed = 0
+        if not self._received or now - self._since > _FILL_SECONDS:
+            self._received = 0
             self._since = now
-        self._passed = 0 if paused else self._passed + size
-        if self._passed < self.size or self.size >= LAST_WINDOW:
+        self._received = 0 if paused else self._received + size
+        if self._received < self.size or self.size >= MAX_WINDOW_BYTES:
             return False
-        grown = min(_FACTOR * self.size, LAST_WINDOW)
-        self._passed = 0
+        grown = min(_FACTOR * self.size, MAX_WINDOW_BYTES)
+        self._received = 0
         growth = grown - self.size
-        if growth + self._all.grown.get(self._holder, 0) > self._all.left:
+        if growth + self._budget.grown.get(self._holder, 0) > self._budget.remaining:
             return False
         self._account(growth)
         self.size = grown
@@ -73,13 +73,13 @@ class GrowingWindow:
 
     def close(self) -> None:
         """Return this window's growth to the budget."""
-        if self.size > self._first:
-            self._account(self._first - self.size)
-            self.size = self._first
+        if self.size > self._initial_size:
+            self._account(self._initial_size - self.size)
+            self.size = self._initial_size
 
     def _account(self, growth: int) -> None:
-        self._all.left -= growth
+        self._budget.remaining -= growth
         if self._holder:
-            total = self._all.grown.pop(self._holder, 0) + growth
+            total = self._budget.grown.pop(self._holder, 0) + growth
             if total:
-                self._all.grown[self._holder] = total
+                self._budget.grown[self._holder] = total

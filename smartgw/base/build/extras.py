@@ -17,6 +17,6 @@ def install_command(extras: str) -> str:
     origin = json.loads(distribution("smart-gateway").read_text("direct_url.json") or "{}")
     url = urlsplit(origin.get("url", ""))
     path = Path(unquote(url.path))
-    place = str(path) if url.scheme == "file" and path.exists() else "./WHEEL_OR_CLONE"
+    source = str(path) if url.scheme == "file" and path.exists() else "./WHEEL_OR_CLONE"
     editable = ["-e"] if origin.get("dir_info", {}).get("editable") else []
-    return shlex.join(["pip", "install", *editable, f"{place}[{extras}]"])
+    return shlex.join(["pip", "install", *editable, f"{source}[{extras}]"])

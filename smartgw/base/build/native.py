@@ -128,13 +128,13 @@ _active = False
 
 def sources() -> dict[str, Path]:
     """Return the source file of each module."""
-    found = {}
+    paths = {}
     for module in MODULES:
         relative = Path(*module.split(".")).with_suffix(".py")
-        found[module] = next(
+        paths[module] = next(
             (root / relative for root in _ROOTS if (root / relative).exists()), _ROOTS[0] / relative
         )
-    return found
+    return paths
 
 
 def stub_file(module: str) -> str:
@@ -146,15 +146,15 @@ def stub_file(module: str) -> str:
     return module.rpartition(".")[0] + EXTENSION_SUFFIXES[0]
 
 
-def place() -> Path:
+def build_dir() -> Path:
     """Return the directory of compiled modules for the current source and Python version."""
     digest = hashlib.sha256()
     for module, path in sources().items():
         # The file name includes the ABI tag, which all builds of a Python version share.
         digest.update(f"\0{module}\0{stub_file(module)}\0".encode() + path.read_bytes())
     folder = Path(LIBRARY, digest.hexdigest()[:16])
-    of_wheel = _ROOTS[0] / folder
-    return of_wheel if of_wheel.is_dir() else sysconfig.get_path("platlib") / folder
+    wheel_dir = _ROOTS[0] / folder
+    return wheel_dir if wheel_dir.is_dir() else sysconfig.get_path("platlib") / folder
 
 
 def install() -> bool:
@@ -166,7 +166,7 @@ def install() -> bool:
     if os.environ.get("SMARTGW_NATIVE") == "off":
         return False
     try:
-        folder = place()
+        folder = build_dir()
         if not folder.is_dir():
             return False
     except OSError:

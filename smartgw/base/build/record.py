@@ -44,16 +44,16 @@ class BuildRecord:
 def read(root: Path = ROOT) -> BuildRecord | None:
     """Return the build record, or None in a clone. Raises ValueError if it is corrupt."""
     try:
-        found = json.loads((root / RECORD).read_bytes())
-        tables = (dict(found[name]) for name in ("sources", "compiled", "tools"))
-        return BuildRecord(str(found["commit"]), *tables)
+        document = json.loads((root / RECORD).read_bytes())
+        tables = (dict(document[name]) for name in ("sources", "compiled", "tools"))
+        return BuildRecord(str(document["commit"]), *tables)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ValueError(f"{root / RECORD} cannot be read; reinstall the wheel") from error
 
 
-def of_source(root: Path = ROOT) -> BuildRecord:
+def from_source(root: Path = ROOT) -> BuildRecord:
     """Return a record of the current source. Raises ValueError if the stored record is corrupt."""
     sources = _sources(root)
     if (built := read(root)) is None:
@@ -65,11 +65,11 @@ def of_source(root: Path = ROOT) -> BuildRecord:
 def differences(record: BuildRecord, root: Path = ROOT) -> dict[str, str]:
     """Return "changed", "missing" or "added" for each file that differs from the record."""
     recorded = {**record.sources, **record.compiled}
-    found = _sources(root) | hash_files(root / native.LIBRARY, root)
+    actual = _sources(root) | hash_files(root / native.LIBRARY, root)
     return {
-        name: "missing" if name not in found else "changed" if name in recorded else "added"
-        for name in sorted(recorded | found)
-        if recorded.get(name) != found.get(name)
+        name: "missing" if name not in actual else "changed" if name in recorded else "added"
+        for name in sorted(recorded | actual)
+        if recorded.get(name) != actual.get(name)
     }
 
 
@@ -93,13 +93,13 @@ def _content(path: Path) -> bytes:
 
 
 def _sources(root: Path) -> dict[str, str]:
-    found: dict[str, str] = {}
+    hashes: dict[str, str] = {}
     for package in map(Path, _PACKAGES):
         installed = root / package.name
         folder = installed if installed.is_dir() else root / package
-        found |= hash_files(folder, folder.parent)
-    found.pop(RECORD, None)
-    return found
+        hashes |= hash_files(folder, folder.parent)
+    hashes.pop(RECORD, None)
+    return hashes
 
 
 def _commit(root: Path) -> str:
@@ -107,8 +107,8 @@ def _commit(root: Path) -> str:
     if not (root / ".git").exists():
         return ""
 
-    def git(*words: str) -> str:
-        command = ("git", "--no-optional-locks", *words)
+    def git(*args: str) -> str:
+        command = ("git", "--no-optional-locks", *args)
         return subprocess.check_output(command, cwd=root, text=True, stderr=subprocess.DEVNULL)
 
     try:

@@ -17,8 +17,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _SWITCH_SECONDS: Final = 0.0005
-_USUAL_SECONDS: Final = sys.getswitchinterval()
-_MANY: Final = 100_000
+_DEFAULT_SWITCH_SECONDS: Final = sys.getswitchinterval()
+_FREEZE_THRESHOLD: Final = 100_000
 """A job that allocates more objects than this has them excluded from garbage collection."""
 
 
@@ -26,18 +26,18 @@ class BackgroundExecutor:
     """Runs jobs in a thread, one at a time."""
 
     def __init__(self) -> None:
-        self._one = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` in a thread once earlier jobs have finished, and return its result."""
-        async with self._one:
+        async with self._lock:
             sys.setswitchinterval(_SWITCH_SECONDS)
             gc.disable()
             try:
                 return await asyncio.to_thread(work, *args, **kwargs)
             finally:
-                if gc.get_count()[0] > _MANY:
+                if gc.get_count()[0] > _FREEZE_THRESHOLD:
                     # Otherwise the next collection would traverse all the new objects.
-                    memory.settle()
+                    memory.freeze_heap()
                 gc.enable()
-                sys.setswitchinterval(_USUAL_SECONDS)
+                sys.setswitchinterval(_DEFAULT_SWITCH_SECONDS)

@@ -25,6 +25,6 @@ def exhausted(error: OSError, ip: str = "") -> str:
         try:
             with socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.connect((ip, 9))
-        except OSError as other:
-            return "" if other.errno == errno.EADDRNOTAVAIL else text
+        except OSError as probe_error:
+            return "" if probe_error.errno == errno.EADDRNOTAVAIL else text
     return text

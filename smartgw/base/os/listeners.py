@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import split_host_port
-from smartgw_hosts.protocol.addresses import authority_of
+from smartgw_hosts.protocol.addresses import format_authority
 
 _FIRST_FD = 3  # SD_LISTEN_FDS_START
 HTTP, HTTPS, LINKS, EDGE = "http", "https", "links", "edge"
@@ -22,7 +22,7 @@ define it.
 """
 
 
-class BadActivation(OSError):
+class SocketActivationError(OSError):
     """The service manager passed a socket that cannot be used."""
 
 
@@ -66,37 +66,37 @@ class Listeners:
             listener.close()
 
 
-def activated(env: MutableMapping[str, str], pid: int) -> list[ListeningSocket]:
+def activated_sockets(env: MutableMapping[str, str], pid: int) -> list[ListeningSocket]:
     """Return the sockets from systemd (sd_listen_fds(3)), and remove their environment variables.
 
     Sockets are named `internal`, `links`, `edge`, `trusted`, `https` or `http`
     (FileDescriptorName=). Any other name means http.
 
     Raises:
-        BadActivation: a socket is not a listening TCP socket.
+        SocketActivationError: a socket is not a listening TCP socket.
     """
     names = env.pop("LISTEN_FDNAMES", "").split(":")
     count, owner = env.pop("LISTEN_FDS", ""), env.pop("LISTEN_PID", "")
     if owner != str(pid) or not count.isdigit():
         return []
-    found: list[ListeningSocket] = []
+    sockets: list[ListeningSocket] = []
     for index in range(int(count)):
         sock = socket.socket(fileno=_FIRST_FD + index)
         sock.set_inheritable(False)
         inet = sock.family in (socket.AF_INET, socket.AF_INET6)
         if not inet or sock.type != socket.SOCK_STREAM:
-            raise BadActivation(0, f"file descriptor {_FIRST_FD + index} is not a TCP socket")
+            raise SocketActivationError(0, f"file descriptor {_FIRST_FD + index} is not a TCP socket")
         sock.setblocking(False)
         name = names[index] if index < len(names) else HTTP
         name = name if name in (INTERNAL, LINKS, EDGE, TRUSTED, HTTPS) else HTTP
-        found.append(ListeningSocket(name, address_of(sock), sock))
-    return found
+        sockets.append(ListeningSocket(name, address_of(sock), sock))
+    return sockets
 
 
 def acquire(
     settings: Settings,
     activated: Sequence[ListeningSocket],
-    handed: Sequence[ListeningSocket],
+    inherited: Sequence[ListeningSocket],
     *,
     dns_addresses: Sequence[str] = (),
 ) -> Listeners:
@@ -109,7 +109,7 @@ def acquire(
     Raises:
         OSError: An address cannot be bound.
     """
-    wanted = {
+    configured = {
         HTTP: settings.listen.http,
         HTTPS: settings.listen.https,
         LINKS: () if settings.listen.peers is None else (settings.listen.peers,),
@@ -117,39 +117,39 @@ def acquire(
         TRUSTED: settings.listen.private,
         INTERNAL: (settings.listen.internal,),
     }
-    spare = {(listener.name, listener.address): listener for listener in handed}
-    made: dict[str, list[ListeningSocket]] = {name: [] for name in wanted}
+    unused = {(listener.name, listener.address): listener for listener in inherited}
+    by_name: dict[str, list[ListeningSocket]] = {name: [] for name in configured}
     dns: list[ListeningSocket] = []
     for listener in activated:
-        made[listener.name].append(listener)
+        by_name[listener.name].append(listener)
     try:
-        for name, addresses in wanted.items():
-            if not made[name]:
+        for name, addresses in configured.items():
+            if not by_name[name]:
                 for address in addresses:
-                    made[name].append(_take(spare, name, address))
+                    by_name[name].append(_reuse_or_bind(unused, name, address))
         for address in dns_addresses:
-            dns += _take_pair(spare, address)
+            dns += _reuse_or_bind_dns(unused, address)
     except OSError:
-        for listeners in (*made.values(), dns):
+        for listeners in (*by_name.values(), dns):
             for listener in listeners:
                 listener.close()
         raise
     finally:
-        for listener in spare.values():
+        for listener in unused.values():
             listener.close()
     http, https, links, edge, trusted = (
-        tuple(made[name]) for name in (HTTP, HTTPS, LINKS, EDGE, TRUSTED)
+        tuple(by_name[name]) for name in (HTTP, HTTPS, LINKS, EDGE, TRUSTED)
     )
-    found = Listeners(
-        http, https, links, internal=made[INTERNAL][0], dns=tuple(dns), edge=edge, trusted=trusted
+    acquired = Listeners(
+        http, https, links, internal=by_name[INTERNAL][0], dns=tuple(dns), edge=edge, trusted=trusted
     )
-    for listener in found.public:
+    for listener in acquired.public:
         # Accepted connections inherit this option. Without it, the kernel buffers megabytes for a
         # client that does not read, which causes long loop iterations. It does not limit data in
         # flight. An inherited Unix socket does not support the option.
         with contextlib.suppress(OSError):
             listener.socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES)
-    return found
+    return acquired
 
 
 def refuse_clients(listeners: Iterable[ListeningSocket]) -> None:
@@ -167,26 +167,26 @@ def refuse_clients(listeners: Iterable[ListeningSocket]) -> None:
 
 def address_of(sock: socket.socket) -> str:
     """Return `host:port`, with brackets for IPv6."""
-    return authority_of(*sock.getsockname()[:2])
+    return format_authority(*sock.getsockname()[:2])
 
 
-def _take(
-    spare: dict[tuple[str, str], ListeningSocket], name: str, address: str
+def _reuse_or_bind(
+    unused: dict[tuple[str, str], ListeningSocket], name: str, address: str
 ) -> ListeningSocket:
-    if (name, address) in spare:
-        return spare.pop((name, address))
+    if (name, address) in unused:
+        return unused.pop((name, address))
     return _bind(name, address)
 
 
-def _take_pair(
-    spare: dict[tuple[str, str], ListeningSocket], address: str
+def _reuse_or_bind_dns(
+    unused: dict[tuple[str, str], ListeningSocket], address: str
 ) -> list[ListeningSocket]:
     # Imported lazily, because workers do not need it.
     from smartgw_dns.server import bind
 
     names = (DNS_UDP, DNS_TCP)
-    if all((name, address) in spare for name in names):
-        return [spare.pop((name, address)) for name in names]
+    if all((name, address) in unused for name in names):
+        return [unused.pop((name, address)) for name in names]
     try:
         pair = bind(*split_host_port(address))
     except OSError as error:

@@ -27,15 +27,15 @@ _ALLOCATOR = {
     _M_ARENA_MAX: 1,
 }
 # Reference counting frees what a request allocates, so the collector can run rarely.
-_COLLECT_EVERY = 20_000
-_FEW, _PAUSE = 32, 0.002
-_MANY, _MANY_SECONDS = 1_000, 2.0
-_GROWTH = 2_000
+_GC_THRESHOLD = 20_000
+_FREE_BATCH_SIZE, _FREE_PAUSE_SECONDS = 32, 0.002
+_BULK_CHANGE_ENTRIES, _BULK_CHANGE_SECONDS = 1_000, 2.0
+_GROWTH_ENTRIES = 2_000
 _CHECK_SECONDS = 300.0
 _TRIM_SECONDS, _COLLECT_SECONDS = 0.5, 10.0
 
 
-def keep_for_traffic() -> None:
+def tune_for_traffic() -> None:
     """Tune the allocator, descriptor table and garbage collector for serving requests.
 
     Call this once after startup.
@@ -47,15 +47,15 @@ def keep_for_traffic() -> None:
     descriptors.grow_table()
     gc.collect()
     gc.freeze()
-    gc.set_threshold(_COLLECT_EVERY, 20, 50)
+    gc.set_threshold(_GC_THRESHOLD, 20, 50)
 
 
-def settle() -> None:
+def freeze_heap() -> None:
     """Exclude all existing objects from garbage collection, after loading a large table."""
     gc.freeze()
 
 
-class Settling:
+class BulkChangeFreezer:
     """Excludes a table from garbage collection during bulk changes.
 
     Otherwise a collection takes 30 ms for a table of a million names. Objects are frozen only
@@ -68,18 +68,18 @@ class Settling:
         self._count = 0
         self._since = 0.0
 
-    def note(self, entries: int) -> None:
+    def record(self, entries: int) -> None:
         """Record the number of changed entries."""
         self._count += entries
-        if self._count >= _MANY:
+        if self._count >= _BULK_CHANGE_ENTRIES:
             now = time.monotonic()
-            if now - self._since < _MANY_SECONDS:
-                settle()
+            if now - self._since < _BULK_CHANGE_SECONDS:
+                freeze_heap()
             self._count = 0
             self._since = now
 
 
-class Rebuilding:
+class RebuildFreezer:
     """Excludes a table from garbage collection while it is built incrementally.
 
     Otherwise a collection takes 0.4 s for 130,000 new apps. Hosts can trigger any number of
@@ -93,13 +93,13 @@ class Rebuilding:
         self._largest = self._blocks = 0
         self._check_at = now + _CHECK_SECONDS
 
-    def note(self, entries: int, now: float, *, much_left: bool) -> None:
+    def record(self, entries: int, now: float, *, large_backlog: bool) -> None:
         """Record a build step. `entries` is the new table size, and `now` is monotonic."""
-        if entries >= self._largest + _GROWTH:
+        if entries >= self._largest + _GROWTH_ENTRIES:
             self._largest = entries
             self._blocks = 0
             self._check_at = now + _CHECK_SECONDS
-        elif not much_left:
+        elif not large_backlog:
             return
         if now >= self._check_at:
             self._check_at = now + _CHECK_SECONDS
@@ -108,25 +108,25 @@ class Rebuilding:
                 gc.collect()
                 self._blocks = 0
             self._blocks = self._blocks or sys.getallocatedblocks()
-        settle()
+        freeze_heap()
 
 
-def let_go(things: list[object] | set[str]) -> None:
+def free_incrementally(objects: list[object] | set[str]) -> None:
     """Free objects incrementally, because freeing a large table at once blocks the event loop."""
-    if len(things) > _FEW:
-        asyncio.get_running_loop().call_later(_PAUSE, _let_go_on, things)
+    if len(objects) > _FREE_BATCH_SIZE:
+        asyncio.get_running_loop().call_later(_FREE_PAUSE_SECONDS, _free_batch, objects)
 
 
-def _let_go_on(things: list[object] | set[str]) -> None:
+def _free_batch(objects: list[object] | set[str]) -> None:
     # List items are table shards with hundreds of entries each, while set items are single names.
-    some = _FEW if isinstance(things, list) else 50 * _FEW
-    for _ in range(min(some, len(things))):
-        things.pop()
-    if things:
-        asyncio.get_running_loop().call_later(_PAUSE, _let_go_on, things)
+    batch_size = _FREE_BATCH_SIZE if isinstance(objects, list) else 50 * _FREE_BATCH_SIZE
+    for _ in range(min(batch_size, len(objects))):
+        objects.pop()
+    if objects:
+        asyncio.get_running_loop().call_later(_FREE_PAUSE_SECONDS, _free_batch, objects)
 
 
-class Reclaiming:
+class MemoryReclaimer:
     """Returns memory to the operating system under memory pressure.
 
     It also runs the garbage collector, which is normally triggered by allocations and would never
@@ -157,12 +157,12 @@ def resident() -> int:
 def limit() -> int | None:
     """Return the resident size at which the process would run out of memory, or None."""
     limits = []
-    virtual, held, _, _, _, data, _ = (count * resource.getpagesize() for count in _pages())
-    for kind, counted in ((resource.RLIMIT_AS, virtual), (resource.RLIMIT_DATA, data)):
+    virtual, resident_bytes, _, _, _, data, _ = (count * resource.getpagesize() for count in _pages())
+    for kind, mapped in ((resource.RLIMIT_AS, virtual), (resource.RLIMIT_DATA, data)):
         # These limits also count untouched mappings, such as stacks, libraries and reservations.
         value = resource.getrlimit(kind)[0]
         if 0 < value < _NO_LIMIT:
-            limits.append(max(1, value - max(0, counted - held)))
+            limits.append(max(1, value - max(0, mapped - resident_bytes)))
     for path in _CGROUP:
         with contextlib.suppress(OSError, ValueError):
             limits.append(int(Path(path).read_text()))

@@ -7,15 +7,15 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-_BUSY: Final = 0.1
+_BUSY_TIMEOUT: Final = 0.1
 """Seconds to wait for a write lock held by another process, such as the previous gateway."""
 
 
 def connect(path: Path) -> sqlite3.Connection:
     """Open an existing file."""
     # Fail if the file was deleted, instead of silently creating an empty database.
-    place = f"{path.absolute().as_uri()}?mode=rw"
-    database = sqlite3.connect(place, timeout=_BUSY, isolation_level=None, uri=True)
+    uri = f"{path.absolute().as_uri()}?mode=rw"
+    database = sqlite3.connect(uri, timeout=_BUSY_TIMEOUT, isolation_level=None, uri=True)
     database.execute("PRAGMA cache_size = -256")
     return database
 
@@ -27,23 +27,23 @@ class RecordFile:
         self.path = path
 
     @cached_property
-    def _read(self) -> sqlite3.Connection:
+    def _connection(self) -> sqlite3.Connection:
         # Opened lazily, so that a worker without the file can still serve requests that do not need
         # it.
         return connect(self.path)
 
     def value(self, key: str) -> bytes:
         """Return a record's value, or empty bytes if the record does not exist."""
-        row = self._read.execute("SELECT value FROM records WHERE key = ?", (key,)).fetchone()
+        row = self._connection.execute("SELECT value FROM records WHERE key = ?", (key,)).fetchone()
         return b"" if row is None else bytes(row[0])
 
     def revisions(self, keys: Collection[str]) -> dict[str, int]:
         """Return the revision of each of the given records that exists."""
-        marks = ", ".join("?" * len(keys))
-        question = f"SELECT key, revision FROM records WHERE key IN ({marks})"
-        return dict(self._read.execute(question, (*keys,)))
+        placeholders = ", ".join("?" * len(keys))
+        query = f"SELECT key, revision FROM records WHERE key IN ({placeholders})"
+        return dict(self._connection.execute(query, (*keys,)))
 
     def close(self) -> None:
         """Close the file."""
         with contextlib.suppress(sqlite3.Error):
-            self._read.close()
+            self._connection.close()

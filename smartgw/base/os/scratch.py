@@ -20,7 +20,7 @@ PREFIX: Final = "smartgw-run-"
 ENDPOINT_FILE: Final = "endpoint"
 """The file from which CLI commands read the internal listener's address and the installation id."""
 _LOCK: Final = "lock"
-_MAKING_SECONDS: Final = 60.0
+_CREATION_GRACE_SECONDS: Final = 60.0
 """A directory that has no lock file after this long was abandoned while it was being created."""
 
 
@@ -31,14 +31,14 @@ class ScratchFolder(contextlib.AbstractContextManager["ScratchFolder"]):
     """
 
     def __init__(self, parent: Path | None = None) -> None:
-        beside = parent or Path(tempfile.gettempdir())
-        remove_left(beside)
-        self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=beside))
-        fresh = self.path / f"{_LOCK}.new"
-        self._lock = os.open(fresh, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        parent_dir = parent or Path(tempfile.gettempdir())
+        remove_abandoned(parent_dir)
+        self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent_dir))
+        temp_path = self.path / f"{_LOCK}.new"
+        self._lock = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         fcntl.flock(self._lock, fcntl.LOCK_EX)
         # Acquire the lock before renaming, so that other processes never see it unlocked.
-        fresh.rename(self.path / _LOCK)
+        temp_path.rename(self.path / _LOCK)
 
     def remove(self) -> None:
         """Remove the directory and its contents. Safe to call more than once."""
@@ -56,32 +56,32 @@ class ScratchFolder(contextlib.AbstractContextManager["ScratchFolder"]):
         self.remove()
 
 
-def remove_left(parent: Path) -> None:
+def remove_abandoned(parent: Path) -> None:
     """Remove the directories in `parent` whose processes have exited."""
     for path in parent.glob(f"{PREFIX}*"):
         with contextlib.suppress(OSError):
             status = path.lstat()
-            if status.st_uid == os.geteuid() and _is_left(path, status.st_mtime):
+            if status.st_uid == os.geteuid() and _is_abandoned(path, status.st_mtime):
                 shutil.rmtree(path, ignore_errors=True)
 
 
 def folders_in_use(users: Collection[int]) -> list[Path]:
     """Return the private directories of these users' running processes."""
-    found = []
+    folders = []
     for path in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
         with contextlib.suppress(OSError):
             status = path.lstat()
             private = stat.S_ISDIR(status.st_mode) and not status.st_mode & 0o077
-            if private and status.st_uid in users and not _is_left(path, status.st_mtime):
-                found.append(path)
-    return found
+            if private and status.st_uid in users and not _is_abandoned(path, status.st_mtime):
+                folders.append(path)
+    return folders
 
 
-def _is_left(path: Path, changed: float) -> bool:
+def _is_abandoned(path: Path, mtime: float) -> bool:
     try:
         lock = os.open(path / _LOCK, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
     except FileNotFoundError:
-        return time.time() > changed + _MAKING_SECONDS
+        return time.time() > mtime + _CREATION_GRACE_SECONDS
     try:
         # Shared, so that two concurrent checks do not mistake each other for the owner.
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -95,9 +95,9 @@ def _is_left(path: Path, changed: float) -> bool:
 def write_private(path: Path, text: str) -> None:
     """Atomically write a file that only its owner can read. Raises OSError."""
     # Use a fixed temporary name, so that the next write cleans up after a killed process.
-    fresh = path.with_name(f"{path.name}.new")
-    fresh.unlink(missing_ok=True)
-    descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    temp_path = path.with_name(f"{path.name}.new")
+    temp_path.unlink(missing_ok=True)
+    descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write(text)
-    os.replace(fresh, path)
+    os.replace(temp_path, path)

@@ -340,13 +340,13 @@ class UpstreamConfig(Section):
 
 def _check_key_set(path: str, table: Mapping[str, Any]) -> None:
     # Imported late: workers read settings too, and most verify no tokens.
-    from smartgw.base.jwks import MAX_JWKS_BYTES, KeysRefused, parse_keys
+    from smartgw.base.jwks import MAX_JWKS_BYTES, InvalidKeySet, parse_keys
 
     name = shown(str(Path(path)))
     try:
         with open(path, "rb") as file:
             parse_keys(file.read(MAX_JWKS_BYTES + 1))
-    except KeysRefused as error:
+    except InvalidKeySet as error:
         refuse(f"{name} {error}", "use the path of a JWK set with Ed25519 public keys")
     except OSError as error:
         refuse(f"{name}: {error.strerror}", "make it readable for this user")

@@ -14,7 +14,7 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.labels import TokenFault, TokenKind, TunnelEnd
 from smartgw_hosts.protocol.challenge import Proof
-from smartgw_hosts.tunnel.opening import OpeningFault
+from smartgw_hosts.tunnel.opening import HandshakeReason
 
 # Bucket bounds in seconds. They start below a millisecond to show the gateway's own overhead, and
 # end at the default timeout.
@@ -167,8 +167,8 @@ class Counters:
     tunnels_closed: dict[TunnelEnd, int] = _labeled(
         "reason", TunnelEnd, "Tunnels closed, by reason."
     )
-    tunnel_handshakes_rejected: dict[OpeningFault, int] = _labeled(
-        "reason", OpeningFault, "Tunnel handshakes from hosts that were rejected."
+    tunnel_handshakes_rejected: dict[HandshakeReason, int] = _labeled(
+        "reason", HandshakeReason, "Tunnel handshakes from hosts that were rejected."
     )
     upstream_connections: int = _gauge("Open connections to hosts.")
     upstream_connections_total: int = _counter("Connections opened to hosts.")
@@ -228,27 +228,27 @@ class Counters:
     """Processes without a Redis connection. Exposed, inverted, as `smartgw_redis_up`."""
 
 
-_FIELDS: Final = {one.name: one for one in fields(Counters)}
+_FIELDS: Final = {counter_field.name: counter_field for counter_field in fields(Counters)}
 
 
-def exported(counters: Counters) -> dict[str, Any]:
+def export_counters(counters: Counters) -> dict[str, Any]:
     """Return the counters by name, for sending to another process."""
     return {name: getattr(counters, name) for name in _FIELDS}
 
 
-def add(total: Counters, part: Mapping[str, Any], *, ended: bool = False) -> None:
+def add(total: Counters, exported: Mapping[str, Any], *, ended: bool = False) -> None:
     """Add exported counters to `total`. For a process that has `ended`, skip its gauges."""
-    for name, value in part.items():
+    for name, value in exported.items():
         if not ended or _FIELDS[name].metadata.get("kind") != "gauge":
             setattr(total, name, _sum(getattr(total, name), value))
 
 
-def _sum(into: Any, value: Any) -> Any:
-    if isinstance(into, Histogram):
-        into.add(value)
-        return into
-    if isinstance(into, dict):
-        return {key: count + value[key] for key, count in into.items()}
-    if isinstance(into, list):
-        return [a + b for a, b in zip(into, value, strict=True)]
-    return into + value
+def _sum(total: Any, value: Any) -> Any:
+    if isinstance(total, Histogram):
+        total.add(value)
+        return total
+    if isinstance(total, dict):
+        return {key: count + value[key] for key, count in total.items()}
+    if isinstance(total, list):
+        return [a + b for a, b in zip(total, value, strict=True)]
+    return total + value

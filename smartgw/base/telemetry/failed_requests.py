@@ -6,13 +6,13 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-SLOW: Final = 1.0
+SLOW_REQUEST_SECONDS: Final = 1.0
 """Responses that take at least this many seconds are recorded even if they succeed."""
-MAX_EACH: Final = 1000
+MAX_REQUESTS_PER_KIND: Final = 1000
 MAX_PATH: Final = 200
 
 
-class WrongRequest(NamedTuple):
+class FailedRequest(NamedTuple):
     """A request that failed, was rejected or was slow.
 
     `started` is a monotonic time. Query strings, bodies and credentials are not stored.
@@ -43,35 +43,35 @@ class WrongRequest(NamedTuple):
     cause: str = ""
 
 
-class RequestBook:
+class FailedRequestLog:
     """Stores the last 1,000 requests of each kind, so that one kind cannot evict the others."""
 
     def __init__(self) -> None:
-        self._kinds: dict[str, deque[WrongRequest]] = {}
+        self._kinds: dict[str, deque[FailedRequest]] = {}
 
-    def add(self, requests: Iterable[WrongRequest]) -> None:
+    def add(self, requests: Iterable[FailedRequest]) -> None:
         """Add requests, oldest first."""
         for request in requests:
-            self._kinds.setdefault(request.kind, deque(maxlen=MAX_EACH)).append(request)
+            self._kinds.setdefault(request.kind, deque(maxlen=MAX_REQUESTS_PER_KIND)).append(request)
 
     def find(
-        self, most: int, *, request_id: str = "", app_id: str = "", host_id: str = ""
-    ) -> list[WrongRequest]:
+        self, limit: int, *, request_id: str = "", app_id: str = "", host_id: str = ""
+    ) -> list[FailedRequest]:
         """Return up to `limit` requests, newest first. Empty filters match every request."""
 
-        def of(kept: Iterable[WrongRequest]) -> Iterator[WrongRequest]:
-            for one in kept:
+        def matching(requests: Iterable[FailedRequest]) -> Iterator[FailedRequest]:
+            for request in requests:
                 if (
-                    request_id in ("", one.request_id)
-                    and app_id in ("", one.app_id)
-                    and host_id in ("", one.host_id)
+                    request_id in ("", request.request_id)
+                    and app_id in ("", request.app_id)
+                    and host_id in ("", request.host_id)
                 ):
-                    yield one
+                    yield request
 
-        found = (one for kept in self._kinds.values() for one in islice(of(reversed(kept)), most))
-        return heapq.nlargest(most, found, key=lambda one: one.started)
+        matches = (request for requests in self._kinds.values() for request in islice(matching(reversed(requests)), limit))
+        return heapq.nlargest(limit, matches, key=lambda request: request.started)
 
     def last_cause(self, kind: str, app_id: str) -> str:
         """Return the cause of an app's newest request of this kind, or ""."""
-        kept = reversed(self._kinds.get(kind, deque()))
-        return next((one.cause for one in kept if one.app_id == app_id), "")
+        requests = reversed(self._kinds.get(kind, deque()))
+        return next((request.cause for request in requests if request.app_id == app_id), "")

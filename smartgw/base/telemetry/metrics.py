@@ -81,12 +81,12 @@ def lines(families: Iterable[Family]) -> Iterator[str]:
 
 
 def _histogram(name: str, labels: Labels, histogram: Histogram) -> Iterable[str]:
-    running = 0
+    cumulative = 0
     for bound, count in zip((*histogram.bounds, math.inf), histogram.counts, strict=True):
-        running += count
-        yield f"{name}_bucket{_labels((*labels, ('le', _number(bound))))} {running}"
+        cumulative += count
+        yield f"{name}_bucket{_labels((*labels, ('le', _number(bound))))} {cumulative}"
     yield f"{name}_sum{_labels(labels)} {_number(histogram.total)}"
-    yield f"{name}_count{_labels(labels)} {running}"
+    yield f"{name}_count{_labels(labels)} {cumulative}"
 
 
 def _labels(labels: Labels) -> str:

@@ -132,8 +132,8 @@ class ModelHistograms:
 
     def add(self, other: "ModelHistograms") -> None:
         """Add the observations of another worker or period."""
-        for mine, theirs in zip(self._all(), other._all(), strict=True):
-            mine.add(theirs)
+        for histogram, other_histogram in zip(self._all(), other._all(), strict=True):
+            histogram.add(other_histogram)
 
     def _all(self) -> tuple[Histogram, ...]:
         return self.duration, self.first_token, self.per_token, self.input, self.output
@@ -154,7 +154,7 @@ class ModelCounts:
         self, period: Mapping[ModelLabels, ModelHistograms], is_registered: Callable[[str], bool]
     ) -> None:
         """Add the calls of a period, and drop the series of deleted apps."""
-        self._forget({app_id for app_id in self._tenants if not is_registered(app_id)})
+        self._remove_apps({app_id for app_id in self._tenants if not is_registered(app_id)})
         for labels, histograms in period.items():
             bounded = self._bounded(labels) if is_registered(labels.app_id) else labels.overflow()
             if bounded not in self.series:
@@ -179,7 +179,7 @@ class ModelCounts:
             self._quota.add(tenant)
         return labels
 
-    def _forget(self, app_ids: set[str]) -> None:
+    def _remove_apps(self, app_ids: set[str]) -> None:
         if not app_ids:
             return
         removed = [labels for labels in self.series if labels.app_id in app_ids]

@@ -106,7 +106,7 @@ _REASONS: Final = {
     ),
     RequestOutcome.SERVED: (Reason.HTTPS_REQUIRED,),
 }
-OF_REASON: Final = {reason: outcome for outcome, some in _REASONS.items() for reason in some}
+OUTCOME_BY_REASON: Final = {reason: outcome for outcome, reasons in _REASONS.items() for reason in reasons}
 """Maps the reason of a gateway error to the request's outcome."""
 
 
@@ -116,7 +116,7 @@ def outcome_of(status: int, reason: str | None) -> RequestOutcome:
     `status` is the response status, or 0 if none was sent. `reason` is set for gateway errors.
     """
     if reason is not None:
-        return OF_REASON[Reason(reason)]
+        return OUTCOME_BY_REASON[Reason(reason)]
     if not status:
         return RequestOutcome.CANCELLED
     return RequestOutcome.APP_ERROR if status >= 500 else RequestOutcome.SERVED
@@ -124,9 +124,9 @@ def outcome_of(status: int, reason: str | None) -> RequestOutcome:
 
 def totals(counters: "Counters") -> dict[str, int]:
     """Return the number of finished requests by outcome."""
-    found = dict.fromkeys(map(str, RequestOutcome), 0)
+    counts = dict.fromkeys(map(str, RequestOutcome), 0)
     for reason, count in counters.gateway_errors.items():
-        found[OF_REASON[reason]] += count
+        counts[OUTCOME_BY_REASON[reason]] += count
     for digit, (count, refused) in enumerate(zip(counters.requests, counters.refused, strict=True)):
-        found[outcome_of(100 * digit, None)] += count - refused
-    return found
+        counts[outcome_of(100 * digit, None)] += count - refused
+    return counts

@@ -44,9 +44,9 @@ class SubjectKind(StrEnum):
     REDIS = "redis"
 
 
-OF_THE_GATEWAY: Final = frozenset({SubjectKind.GATEWAY, SubjectKind.NATS, SubjectKind.REDIS})
+GATEWAY_SUBJECTS: Final = frozenset({SubjectKind.GATEWAY, SubjectKind.NATS, SubjectKind.REDIS})
 """Subjects that the unauthenticated `/readyz` may reveal: never apps, domains or clients (17.1)."""
-_OF_ALL_APPS: Final = OF_THE_GATEWAY | {SubjectKind.CLUSTER}
+_GLOBAL_SUBJECTS: Final = GATEWAY_SUBJECTS | {SubjectKind.CLUSTER}
 
 
 def urgency(severity: Severity, requests: int, kind: str) -> tuple[int, int, bool]:
@@ -54,10 +54,10 @@ def urgency(severity: Severity, requests: int, kind: str) -> tuple[int, int, boo
 
     On a tie, problems that affect all apps come first, because they may be the root cause (17.3).
     """
-    return severity.rank, -requests, kind not in _OF_ALL_APPS
+    return severity.rank, -requests, kind not in _GLOBAL_SUBJECTS
 
 
-def same_problems(
+def group_by_problem(
     reports: Iterable[T], identify: Callable[[T], tuple[str, str, str, str]]
 ) -> list[list[T]]:
     """Group the reports of several gateways by the problem that they describe.
@@ -73,10 +73,10 @@ def same_problems(
     for report in reports:
         by_subject.setdefault(identify(report)[:3], []).append(report)
     groups: dict[tuple[str, str, str], list[T]] = {}
-    for same in by_subject.values():
-        problem_id, kind, name, message = identify(same[0])
+    for group in by_subject.values():
+        problem_id, kind, name, message = identify(group[0])
         key = problem_id, kind, message if kind == SubjectKind.GATEWAY else name
-        groups.setdefault(key, []).extend(same)
+        groups.setdefault(key, []).extend(group)
     return list(groups.values())
 
 
@@ -117,7 +117,7 @@ class ProblemType:
 
 
 @dataclass(frozen=True, slots=True)
-class PartFault:
+class Finding:
     """One occurrence of a problem type, as reported by a component.
 
     Attributes:
@@ -137,7 +137,7 @@ class PartFault:
     requests: int = 0
     affects: frozenset[Subject] = frozenset()
     apps: AbstractSet[str] = frozenset()
-    alone: bool = False
+    independent: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,21 +160,21 @@ class Problem:
         return self.id, self.subject
 
 
-def described(fault: PartFault, own: Subject) -> Problem:
+def render_finding(finding: Finding, gateway: Subject) -> Problem:
     """Render a finding as a problem. `gateway` is the default subject."""
-    facts = {"gateway": own.name.rpartition("/")[2], **fault.facts}
+    facts = {"gateway": gateway.name.rpartition("/")[2], **finding.facts}
     return Problem(
-        fault.type.id,
-        subject=own if fault.subject is None else fault.subject,
-        severity=fault.severity or fault.type.severity,
-        message=_filled(fault.type.message, facts),
-        effect=_filled(fault.type.effect, facts),
-        next=_filled(fault.type.next, facts),
-        requests=fault.requests,
+        finding.type.id,
+        subject=gateway if finding.subject is None else finding.subject,
+        severity=finding.severity or finding.type.severity,
+        message=_format_text(finding.type.message, facts),
+        effect=_format_text(finding.type.effect, facts),
+        next=_format_text(finding.type.next, facts),
+        requests=finding.requests,
     )
 
 
-def _filled(text: str, facts: Mapping[str, object]) -> str:
+def _format_text(text: str, facts: Mapping[str, object]) -> str:
     """Format a text and escape control characters, because facts may quote untrusted input."""
-    filled = text.format_map(facts)
-    return filled if filled.isprintable() else filled.encode("unicode_escape").decode("ascii")
+    formatted = text.format_map(facts)
+    return formatted if formatted.isprintable() else formatted.encode("unicode_escape").decode("ascii")

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from smartgw_hosts.http.heads import RequestHead
 
-_FIELD: Final = b"traceparent:"
+_HEADER_PREFIX: Final = b"traceparent:"
 # Versions after 00 may append more fields. All-zero ids are invalid.
 _PARENT: Final = re.compile(
     rb"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:-.*)?"
@@ -33,12 +33,12 @@ class Trace:
         self.span = span
         self.attempts: list[tuple[float, str]] = []
 
-    def sent(self, request: RequestHead) -> RequestHead:
+    def with_traceparent(self, request: RequestHead) -> RequestHead:
         """Return the request with a traceparent header that refers to the current attempt."""
         span = self._id(len(self.attempts))
-        lines = [line for line in request.lines if line[: len(_FIELD)].lower() != _FIELD]
+        lines = [line for line in request.lines if line[: len(_HEADER_PREFIX)].lower() != _HEADER_PREFIX]
         lines.append(f"traceparent: 00-{self.trace_id}-{span}-01".encode())
-        return request.again(request.method, request.target, request.authority, lines)
+        return request.copy(request.method, request.target, request.authority, lines)
 
     def spans(
         self, started: float, ended: float, facts: dict[str, Any], offset: float
@@ -52,7 +52,7 @@ class Trace:
         """
         method = facts["http.request.method"]
         failed = facts["http.response.status_code"] >= 500
-        made = [
+        spans = [
             self._span(
                 number=0,
                 parent=self.parent,
@@ -65,24 +65,24 @@ class Trace:
             )
         ]
         ends = [*(start for start, _ in self.attempts[1:]), ended]
-        for number, ((start, place), end) in enumerate(zip(self.attempts, ends, strict=True), 1):
-            what = {"server.address": place}
-            own = self._id(0)
-            made.append(
+        for number, ((start, target), end) in enumerate(zip(self.attempts, ends, strict=True), 1):
+            attempt_attributes = {"server.address": target}
+            server_span_id = self._id(0)
+            spans.append(
                 self._span(
                     number,
-                    parent=own,
+                    parent=server_span_id,
                     kind=_CLIENT,
                     name=method,
                     started=start,
                     ended=end,
-                    facts=what,
+                    facts=attempt_attributes,
                     offset=offset,
                 )
             )
         if failed:
-            made[0]["status"] = {"code": _FAILED}
-        return made
+            spans[0]["status"] = {"code": _FAILED}
+        return spans
 
     def _span(
         self,
@@ -110,12 +110,12 @@ class Trace:
         return f"{(self.span + number) % 2**64:016x}"
 
 
-def read_parent(sent: bytes) -> tuple[str, str, bool] | None:
+def parse_traceparent(value: bytes) -> tuple[str, str, bool] | None:
     """Parse a traceparent value into trace id, parent id and sampled flag, or None if invalid."""
-    found = _PARENT.fullmatch(sent)
-    if found is None:
+    match = _PARENT.fullmatch(value)
+    if match is None:
         return None
-    return found[1].decode(), found[2].decode(), bool(int(found[3], 16) & 1)
+    return match[1].decode(), match[2].decode(), bool(int(match[3], 16) & 1)
 
 
 def attributes(facts: dict[str, Any]) -> list[dict[str, Any]]:

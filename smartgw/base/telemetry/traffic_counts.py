@@ -7,12 +7,12 @@ from typing import Any, Final
 from zlib import crc32
 
 from smartgw.base.table_quota import TableQuota
-from smartgw.base.telemetry.failed_requests import WrongRequest
+from smartgw.base.telemetry.failed_requests import FailedRequest
 from smartgw.base.telemetry.model_counts import ModelHistograms, ModelLabels
 
 MAX_KEYS: Final = 1000
 """The maximum number of rows per tenant in each `TrafficCounts` table between two reports."""
-MAX_WRONG: Final = 5000
+MAX_FAILED_REQUESTS: Final = 5000
 _SECTION_BITS: Final = 1024
 _SECTION_BYTES: Final = 64
 ANONYMOUS: Final = "(anonymous)"
@@ -23,7 +23,7 @@ limit.
 """
 CallKey = tuple[str, str, int, bool, str]
 """App id, caller, status, whether the gateway rejected the request with a 4xx, and model."""
-SideKey = tuple[str, int, bool]
+VariantKey = tuple[str, int, bool]
 """Rollout id, step, and whether the request used the new rules."""
 
 
@@ -95,9 +95,9 @@ class TrafficCounts:
     upstreams: dict[tuple[str, str, str], int] = field(default_factory=dict)
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     models: dict[ModelLabels, ModelHistograms] = field(default_factory=dict)
-    wrong: deque[WrongRequest] = field(default_factory=lambda: deque(maxlen=MAX_WRONG))
+    failed_requests: deque[FailedRequest] = field(default_factory=lambda: deque(maxlen=MAX_FAILED_REQUESTS))
     sections: dict[str, int] = field(default_factory=dict)
-    sides: dict[SideKey, list[int]] = field(default_factory=dict)
+    variants: dict[VariantKey, list[int]] = field(default_factory=dict)
     tenants: dict[str, str] = field(default_factory=dict)
     quotas: dict[str, TableQuota] = field(default_factory=dict)
 
@@ -119,16 +119,16 @@ class TrafficCounts:
             bucket = (ms * ms).bit_length()
             host.times[bucket] = host.times.get(bucket, 0) + 1
 
-    def serve(self, app_id: str, sections: int) -> None:
+    def count_sections(self, app_id: str, sections: int) -> None:
         """Record the `section_bit` of requests that an app has served."""
         if app_id in self.sections or self._take_row("sections", app_id):
             self.sections[app_id] = self.sections.get(app_id, 0) | sections
 
-    def refuse(self, app_id: str, client: str, count: int = 1) -> None:
+    def count_rate_limited(self, app_id: str, client: str, count: int = 1) -> None:
         """Count requests over the rate limit."""
         self._count("refused", self.refused, (app_id, client), count)
 
-    def fail(self, app_id: str, reason: str) -> None:
+    def count_error(self, app_id: str, reason: str) -> None:
         """Count a gateway error."""
         self._count("errors", self.errors, (app_id, reason), 1)
 
@@ -136,14 +136,14 @@ class TrafficCounts:
         """Count a request that a host did not respond to, in addition to `count`."""
         self._count("unanswered", self.unanswered, (app_id, host_id), 1)
 
-    def choose(self, app_id: str, route: str, upstream: str) -> None:
+    def count_upstream(self, app_id: str, route: str, upstream: str) -> None:
         """Count a request that a route sent to an upstream."""
         self._count("upstreams", self.upstreams, (app_id, route, upstream), 1)
 
-    def call(self, key: CallKey, numbers: list[int]) -> None:
+    def count_call(self, key: CallKey, numbers: list[int]) -> None:
         """Add usage numbers to a row of `calls`."""
-        known = self.calls.get(key)
-        if known is None:
+        row = self.calls.get(key)
+        if row is None:
             app_id, _, status, refused, model = key
             if not self._take_row("calls", app_id):
                 # Usage is billed, so it stays with its app. Keeping only the class of the status
@@ -151,9 +151,9 @@ class TrafficCounts:
                 key = (app_id, OTHER, status // 100 * 100, refused, model)
                 if model and key not in self.calls and not self._take_row("call_models", app_id):
                     key = (app_id, OTHER, key[2], refused, OTHER)
-            known = self.calls.setdefault(key, [0] * len(numbers))
-        for place, number in enumerate(numbers):
-            known[place] += number
+            row = self.calls.setdefault(key, [0] * len(numbers))
+        for index, number in enumerate(numbers):
+            row[index] += number
 
     def model_histograms(self, labels: ModelLabels) -> ModelHistograms:
         """Return the histograms in which to count calls with these labels."""
@@ -163,13 +163,13 @@ class TrafficCounts:
             self.models[labels] = ModelHistograms()
         return self.models[labels]
 
-    def side(self, key: SideKey, requests: int, wrong: int) -> None:
+    def count_variant(self, key: VariantKey, requests: int, failed: int) -> None:
         """Count requests and failures for a rollout variant."""
-        known = self.sides.setdefault(key, [0, 0])
-        known[0] += requests
-        known[1] += wrong
+        row = self.variants.setdefault(key, [0, 0])
+        row[0] += requests
+        row[1] += failed
 
-    def forward(self, cluster: str, count: int = 1) -> None:
+    def count_forward(self, cluster: str, count: int = 1) -> None:
         """Count requests that another cluster served."""
         self.forwards[cluster] = self.forwards.get(cluster, 0) + count
 
@@ -180,26 +180,26 @@ class TrafficCounts:
         added = TrafficCounts()
         self.tenants.update(other.tenants)
         for call, numbers in other.calls.items():
-            self.call(call, numbers)
+            self.count_call(call, numbers)
         for labels, histograms in other.models.items():
             self.model_histograms(labels).add(histograms)
-        for side, numbers in other.sides.items():
-            self.side(side, numbers[0], numbers[1])
+        for side, numbers in other.variants.items():
+            self.count_variant(side, numbers[0], numbers[1])
         for app_id, sections in other.sections.items():
-            self.serve(app_id, sections)
+            self.count_sections(app_id, sections)
         for cluster, forwarded in other.forwards.items():
-            self.forward(cluster, forwarded)
+            self.count_forward(cluster, forwarded)
         for key, counts in other.hosts.items():
             if (host := self._host(key)) is not None:
                 host.add(counts)
                 added.hosts[key] = counts
-        for table, mine, theirs, new in (
+        for table, target, source, new in (
             ("refused", self.refused, other.refused, added.refused),
             ("errors", self.errors, other.errors, added.errors),
             ("unanswered", self.unanswered, other.unanswered, added.unanswered),
         ):
-            for key, count in theirs.items():
-                if self._count(table, mine, key, count):
+            for key, count in source.items():
+                if self._count(table, target, key, count):
                     new[key] = count
         for chosen, times in other.upstreams.items():
             if self._count("upstreams", self.upstreams, chosen, times):
@@ -238,11 +238,11 @@ def section_bit(method: bytes, target: bytes) -> int:
     return 1 << (crc32(method + b"/" + segment) % _SECTION_BITS)
 
 
-def add_up(counts: dict[str, int], name: str, step: int) -> None:
+def adjust_count(counts: dict[str, int], name: str, step: int) -> None:
     """Add `step` to a count, and remove the entry when it reaches zero."""
-    left = counts.get(name, 0) + step
-    if left:
-        counts[name] = left
+    total = counts.get(name, 0) + step
+    if total:
+        counts[name] = total
     else:
         counts.pop(name, None)
 
@@ -252,14 +252,14 @@ def median_ms(times: Mapping[int, float]) -> float:
     return quantile_ms(times, 0.5)
 
 
-def quantile_ms(times: Mapping[int, float], share: float) -> float:
+def quantile_ms(times: Mapping[int, float], quantile: float) -> float:
     """Return a latency quantile in milliseconds.
 
     The result is the midpoint of the quantile's bucket, or 0 if there are no requests.
     """
-    left = sum(times.values()) * share
+    remaining = sum(times.values()) * quantile
     for bucket, count in sorted(times.items()):
-        left -= count
-        if left <= 0 < count:
+        remaining -= count
+        if remaining <= 0 < count:
             return float(2 ** ((bucket - 0.5) / 2)) if bucket else 0.5
     return 0.0

@@ -18,7 +18,7 @@ from aiohttp import WSMsgType, http_parser, web, web_protocol
 
 from smartgw.commands.demo import model
 from smartgw.commands.demo.page import CONTENT_SECURITY_POLICY, page
-from smartgw_hosts.agent import HEARTBEAT, HostAgent
+from smartgw_hosts.agent import HEARTBEAT_INTERVAL, HostAgent
 from smartgw_hosts.keyfile import load
 from smartgw_hosts.middleware import aiohttp_middleware
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -26,13 +26,13 @@ from smartgw_hosts.protocol.strict_json import parse_object
 CHUNK = bytes(range(256)) * 256
 MAX_BYTES = 1 << 30
 MAX_SLOW_MS = 600_000
-MAX_MESSAGE = 16 << 20
-MAX_CALL = 32 << 20
+MAX_MESSAGE_BYTES = 16 << 20
+MAX_BODY_BYTES = 32 << 20
 WORD_SECONDS = 0.02
 # Longer than a gateway's idle timeout, so that the gateway closes idle connections first.
 KEEPALIVE = 90.0
 # At least the gateway's limit, so that the app accepts every request that the gateway does.
-MAX_HEAD = 64 << 10
+MAX_HEADER_BYTES = 64 << 10
 
 
 class Counter:
@@ -81,8 +81,8 @@ class DemoApp:
 
     def application(self, agent: HostAgent | None) -> web.Application:
         # The SDK does not import aiohttp, so it cannot use aiohttp's middleware type.
-        answer_challenges: Any = () if agent is None else (aiohttp_middleware(agent),)
-        application = web.Application(middlewares=answer_challenges, client_max_size=MAX_CALL)
+        middlewares: Any = () if agent is None else (aiohttp_middleware(agent),)
+        application = web.Application(middlewares=middlewares, client_max_size=MAX_BODY_BYTES)
         router = application.router
         router.add_get("/", self.index)
         router.add_route("*", "/echo", self.echo)
@@ -103,14 +103,14 @@ class DemoApp:
 
     async def index(self, request: web.Request) -> web.Response:
         app_id = self._app_id(request)
-        facts = (
+        details = (
             ("App", app_id),
             ("Cluster", self._cluster),
             ("Host", self._host_id),
             ("Your address", request.headers.get("unknown", "not told")),
         )
         return web.Response(
-            text=page(app_id, facts, self._counter.read(app_id)),
+            text=page(app_id, details, self._counter.read(app_id)),
             content_type="text/html",
             headers={
                 "Content-Security-Policy": CONTENT_SECURITY_POLICY,
@@ -122,9 +122,9 @@ class DemoApp:
     async def echo(self, request: web.Request) -> web.Response:
         digest = hashlib.sha256()
         length = 0
-        async for piece in request.content.iter_any():
-            digest.update(piece)
-            length += len(piece)
+        async for chunk in request.content.iter_any():
+            digest.update(chunk)
+            length += len(chunk)
         return _json(
             {
                 "method": request.method,
@@ -158,7 +158,7 @@ class DemoApp:
         return response
 
     async def ws(self, request: web.Request) -> web.WebSocketResponse:
-        socket_ = web.WebSocketResponse(max_msg_size=MAX_MESSAGE)
+        socket_ = web.WebSocketResponse(max_msg_size=MAX_MESSAGE_BYTES)
         await socket_.prepare(request)
         with contextlib.suppress(ConnectionError):
             async for message in socket_:
@@ -184,18 +184,18 @@ class DemoApp:
         return _json({"status": code}, code)
 
     async def bytes(self, request: web.Request) -> web.StreamResponse:
-        left = int(request.match_info["size"])
-        if left > MAX_BYTES:
+        remaining = int(request.match_info["size"])
+        if remaining > MAX_BYTES:
             return _json({"error": f"the size must be at most {MAX_BYTES} bytes"}, 400)
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
-        response.content_length = left
+        response.content_length = remaining
         await response.prepare(request)
         if request.method == "HEAD":
             return response
         with contextlib.suppress(ConnectionError):
-            while left > 0:
-                await response.write(CHUNK[:left])
-                left -= len(CHUNK)
+            while remaining > 0:
+                await response.write(CHUNK[:remaining])
+                remaining -= len(CHUNK)
         return response
 
     async def count(self, request: web.Request) -> web.Response:
@@ -212,17 +212,17 @@ class DemoApp:
             call = parse_object(await request.read())
         except ValueError as error:
             return _json({"error": {"message": str(error), "type": "invalid_request_error"}}, 400)
-        made = model.answer(request.match_info["operation"], call)
-        headers = {"Content-Type": made.media_type, "Cache-Control": "no-store"}
-        response = web.StreamResponse(status=made.status, headers=headers)
-        if len(made.parts) == 1:
-            response.content_length = len(made.parts[0])
+        reply = model.respond(request.match_info["operation"], call)
+        headers = {"Content-Type": reply.media_type, "Cache-Control": "no-store"}
+        response = web.StreamResponse(status=reply.status, headers=headers)
+        if len(reply.parts) == 1:
+            response.content_length = len(reply.parts[0])
         await response.prepare(request)
         with contextlib.suppress(ConnectionError):
-            for part in made.parts:
+            for part in reply.parts:
                 await response.write(part)
                 # Pause so that each word arrives as a separate event, as with a real model.
-                await asyncio.sleep(WORD_SECONDS if len(made.parts) > 1 else 0)
+                await asyncio.sleep(WORD_SECONDS if len(reply.parts) > 1 else 0)
         return response
 
 
@@ -255,7 +255,7 @@ def _agent(args: argparse.Namespace, address: str, port: int) -> AbstractAsyncCo
         identity=load(args.key),
         address=f"http://{address}:{port}",
         apps=args.app,
-        bus_servers=args.nats,
+        nats_servers=args.nats,
         version=args.version,
         heartbeat=args.heartbeat,
         gateways=args.gateway,
@@ -265,8 +265,8 @@ def _agent(args: argparse.Namespace, address: str, port: int) -> AbstractAsyncCo
 @contextlib.asynccontextmanager
 async def host(args: argparse.Namespace) -> AsyncIterator[None]:
     """Serve the app on a loopback port and register it as a host until the block exits."""
-    listening = socket.create_server((args.address, args.port))
-    address, port = listening.getsockname()[:2]
+    listener = socket.create_server((args.address, args.port))
+    address, port = listener.getsockname()[:2]
     apps = tuple(args.app)
     agent = _agent(args, address, port)
     # aiohttp's C parser rejects request targets with raw UTF-8, which a gateway allows.
@@ -280,13 +280,13 @@ async def host(args: argparse.Namespace) -> AsyncIterator[None]:
         shutdown_timeout=0.2,
         keepalive_timeout=KEEPALIVE,
         auto_decompress=False,  # /echo reports the bytes as received
-        max_line_size=MAX_HEAD,
-        max_field_size=MAX_HEAD,
+        max_line_size=MAX_HEADER_BYTES,
+        max_field_size=MAX_HEADER_BYTES,
         max_headers=1000,
     )
     await runner.setup()
     try:
-        await web.SockSite(runner, listening).start()
+        await web.SockSite(runner, listener).start()
         async with agent:
             yield
     finally:
@@ -328,7 +328,7 @@ def parser() -> argparse.ArgumentParser:
         "--state", required=True, type=Path, help="directory for the counter files"
     )
     options.add_argument(
-        "--heartbeat", default=HEARTBEAT, type=float, help="heartbeat interval in seconds"
+        "--heartbeat", default=HEARTBEAT_INTERVAL, type=float, help="heartbeat interval in seconds"
     )
     options.add_argument("--address", default="127.0.0.1", help="address to listen on")
     options.add_argument(

@@ -11,7 +11,7 @@ from pathlib import Path
 from smartgw.base.os.scratch import write_private
 from smartgw.commands.demo.cluster import BASE_DOMAIN
 
-_TRUST = """\
+_TRUST_SCRIPT = """\
 #!/bin/sh
 # Makes this machine trust the demo's CA, which can only sign for {domain}.
 set -e
@@ -43,20 +43,20 @@ def root_certificate(folder: Path) -> Path:
 def write_certificates(folder: Path) -> None:
     """Issue a wildcard certificate for the apps, creating the CA if no valid CA exists."""
     # Imported lazily, because only this function needs them.
-    from smartgw_certs.local import new_authority, read_authority
+    from smartgw_certs.local import new_local_ca, load_local_ca
 
     now = time.time()
     root, key = root_certificate(folder), folder / "ca.key"
-    authority = None
+    ca = None
     with contextlib.suppress(OSError, ValueError):  # missing or corrupted
-        found = read_authority(root.read_bytes(), key.read_bytes())
-        authority = found if found.serves(now) else None
-    if authority is None:
-        authority = new_authority("Smart Gateway demo", BASE_DOMAIN, now)
-        write_private(key, authority.key.decode())
-    write_private(root, authority.root.decode())
-    chain, site_key = authority.sign([BASE_DOMAIN, f"*.{BASE_DOMAIN}"], now)
+        existing = load_local_ca(root.read_bytes(), key.read_bytes())
+        ca = existing if existing.can_sign(now) else None
+    if ca is None:
+        ca = new_local_ca("Smart Gateway demo", BASE_DOMAIN, now)
+        write_private(key, ca.key.decode())
+    write_private(root, ca.root.decode())
+    chain, site_key = ca.sign([BASE_DOMAIN, f"*.{BASE_DOMAIN}"], now)
     write_private(folder / "site.key", site_key.decode())
     write_private(folder / "site.pem", chain.decode())
-    script = _TRUST.format(domain=BASE_DOMAIN, root=shlex.quote(str(root)))
+    script = _TRUST_SCRIPT.format(domain=BASE_DOMAIN, root=shlex.quote(str(root)))
     write_private(folder / "trust.sh", script)

@@ -13,12 +13,12 @@ from pathlib import Path
 
 from smartgw.commands.demo import forks
 
-GRACE = 3.0
+GRACE_SECONDS = 3.0
 TAIL_LINES = 15
 TAIL_BYTES = 16 << 10
 
 
-class Died(Exception):
+class ChildFailed(Exception):
     """A child exited or timed out during startup. The message includes the tail of its log."""
 
 
@@ -40,16 +40,16 @@ class ProcessGuard:
         os.close(read_end)
 
     def watch(self, group: int) -> None:
-        self._tell(b"+%d\n" % group)
+        self._send(b"+%d\n" % group)
 
     def forget(self, group: int) -> None:
-        self._tell(b"-%d\n" % group)
+        self._send(b"-%d\n" % group)
 
     def close(self) -> None:
         os.close(self._pipe)
         os.waitpid(self._pid, 0)
 
-    def _tell(self, line: bytes) -> None:
+    def _send(self, line: bytes) -> None:
         # If the guard was killed, the demo keeps running. The kernel still kills direct children.
         with contextlib.suppress(BrokenPipeError):
             os.write(self._pipe, line)
@@ -60,9 +60,9 @@ def _guard(pipe: int) -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     # Release the standard streams, so that a reader of the demo's output sees EOF.
-    nothing = os.open(os.devnull, os.O_RDWR)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for fd in (0, 1, 2):
-        os.dup2(nothing, fd)
+        os.dup2(devnull, fd)
     text = b""
     while data := os.read(pipe, 65536):
         text += data
@@ -101,7 +101,7 @@ class Child:
         guard.watch(self.pid)
         self._code: int | None = None
 
-    def ended(self) -> bool:
+    def has_exited(self) -> bool:
         """Return whether the child has exited, and if so, kill the rest of its process group."""
         if self._code is not None:
             return True
@@ -115,7 +115,7 @@ class Child:
         self._guard.forget(self.pid)
         return True
 
-    def again(self) -> "Child":
+    def respawn(self) -> "Child":
         """Start a new process with the same command and log file."""
         return Child(self.name, self._command, self.log, self._guard, self._env)
 
@@ -123,25 +123,25 @@ class Child:
         """Return whether the child was killed by SIGKILL."""
         return self._code == -signal.SIGKILL
 
-    def ending(self) -> str:
+    def describe_exit(self) -> str:
         """Describe how the child exited."""
         code = self._code or 0
-        how = (
+        outcome = (
             f"was killed by {signal.Signals(-code).name}"
             if code < 0
             else f"exited with code {code}"
         )
-        return f"{self.name} {how}"
+        return f"{self.name} {outcome}"
 
     def report(self) -> str:
         """Describe how the child exited, followed by the tail of its log."""
         lines = tail(self.log)
         if not lines:
-            return f"{self.ending()}; its log is empty ({self.log})"
-        return f"{self.ending()}; last lines of {self.log}:\n{lines}"
+            return f"{self.describe_exit()}; its log is empty ({self.log})"
+        return f"{self.describe_exit()}; last lines of {self.log}:\n{lines}"
 
     def signal(self, number: signal.Signals) -> None:
-        if not self.ended():
+        if not self.has_exited():
             os.kill(self.pid, number)
 
 
@@ -150,28 +150,28 @@ def tail(path: Path) -> str:
     with open(path, "rb") as file:
         file.seek(max(0, path.stat().st_size - TAIL_BYTES))
         lines = file.read().decode("utf-8", "replace").splitlines()[-TAIL_LINES:]
-    shown = ("".join(char if char.isprintable() else "?" for char in line) for line in lines)
-    return "\n".join(f"    {line}" for line in shown)
+    sanitized = ("".join(char if char.isprintable() else "?" for char in line) for line in lines)
+    return "\n".join(f"    {line}" for line in sanitized)
 
 
 def wait_for(
-    ready: Callable[[], bool], children: Sequence[Child], seconds: float, what: str
+    ready: Callable[[], bool], children: Sequence[Child], seconds: float, description: str
 ) -> None:
     """Wait until `ready` returns true. Raises ChildFailed on a timeout or if a child exits."""
     deadline = time.monotonic() + seconds
     while not ready():
         for child in children:
-            if child.ended():
-                raise Died(child.report())
+            if child.has_exited():
+                raise ChildFailed(child.report())
         if time.monotonic() > deadline:
             logs = "\n".join(
                 f"{child.log}:\n{tail(child.log) or '    (empty)'}" for child in children
             )
-            raise Died(f"timed out after {seconds:g} s waiting for {what}; logs:\n{logs}")
+            raise ChildFailed(f"timed out after {seconds:g} s waiting for {description}; logs:\n{logs}")
         time.sleep(0.02)
 
 
-def end(children: Sequence[Child], impatient: Callable[[], bool], grace: float = GRACE) -> None:
+def stop_children(children: Sequence[Child], force: Callable[[], bool], grace: float = GRACE_SECONDS) -> None:
     """Send SIGTERM to all children, then SIGKILL after `grace` seconds or once `force()`
     is true.
     """
@@ -179,11 +179,11 @@ def end(children: Sequence[Child], impatient: Callable[[], bool], grace: float =
         child.signal(signal.SIGTERM)
         child.signal(signal.SIGCONT)
     deadline = time.monotonic() + grace
-    while not all([child.ended() for child in children]):
-        if time.monotonic() > deadline or impatient():
+    while not all([child.has_exited() for child in children]):
+        if time.monotonic() > deadline or force():
             break
         time.sleep(0.01)
     for child in children:
         child.signal(signal.SIGKILL)
-    while not all([child.ended() for child in children]):
+    while not all([child.has_exited() for child in children]):
         time.sleep(0.01)

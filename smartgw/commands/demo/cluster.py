@@ -45,7 +45,7 @@ BLOG_RULES: Mapping[str, object] = {
 """The rules of the `blog` app, which route `/shop` on its hostname to the `shop` app."""
 ORIGINS = ("http://localhost:3000", "http://localhost:5173")
 """The CORS origins allowed for the demo's apps: common local development servers."""
-_SITE = {"certificate": "pem", "key": "key"}
+_SITE_FILE_EXTENSIONS = {"certificate": "pem", "key": "key"}
 CLUSTER_IDS = ("east", "north", "west", "south", "c5", "c6", "c7")
 HTTP_PORT = 8080
 HTTPS_PORT = 8443
@@ -59,23 +59,23 @@ HEARTBEAT = 1.0
 """The heartbeat interval in seconds. It is short because it also determines startup time."""
 
 
-class Ports:
+class PortAllocator:
     """Allocates free ports, never returning the same port twice."""
 
     def __init__(self) -> None:
         self._chosen: set[int] = set()
 
-    def choose(self, wanted: int = 0, *, datagrams: bool = False) -> int:
+    def choose(self, preferred: int = 0, *, datagrams: bool = False) -> int:
         """Return `preferred` if it is free, or else any free port.
 
         With `datagrams`, the port must also be free for UDP.
         """
-        port = wanted
+        port = preferred
         while (
             not 0 < port < 65536
             or port in self._chosen
             or not _is_free(port)
-            or (datagrams and not _takes_datagrams(port))
+            or (datagrams and not _is_udp_free(port))
         ):
             with socket.socket() as probe:
                 probe.bind(("127.0.0.1", 0))
@@ -101,7 +101,7 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def _takes_datagrams(port: int) -> bool:
+def _is_udp_free(port: int) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.bind(("0.0.0.0", port))
@@ -162,7 +162,7 @@ class ClusterLayout:
         return self.folder / "plugins"
 
     @property
-    def vault(self) -> Path:
+    def encryption_key_file(self) -> Path:
         """The encryption key file, which all clusters share."""
         return self.folder / "vault.seed"
 
@@ -173,7 +173,7 @@ class ClusterLayout:
         return [nats_binary(), "-c", str(self.file("nats.conf"))]
 
     def valkey_command(self) -> list[str]:
-        binary = embedded_valkey.find()
+        binary = embedded_valkey.find_valkey()
         if binary is None:
             raise FileNotFoundError(
                 f"valkey-server is not installed; run: {install_command('embedded')}"
@@ -220,7 +220,7 @@ class ClusterLayout:
             # Alternate hosts between versions 1.0 and 2.0.
             "--version",
             f"{1 + self.host_ids.index(host_id) % 2}.0",
-            *(word for url in self._bus(clusters) for word in ("--nats", url)),
+            *(word for url in self._nats_urls(clusters) for word in ("--nats", url)),
             "--gateway",
             f"http://{self.internal}",
             *(word for app_id in (*APPS, CHAT) for word in ("--app", app_id)),
@@ -255,22 +255,22 @@ class ClusterLayout:
         # Keep the cached shared state, and the cluster key that signed it, so that the previous
         # demo's configuration applies before NATS has elected its leaders. Delete the rest, because
         # the previous demo's hosts no longer exist.
-        for path in (self.file("cluster.seed"), self.vault):
+        for path in (self.file("cluster.seed"), self.encryption_key_file):
             if not path.exists():
-                fresh_key(path)
-        for kept in self._state(clusters).glob("*"):
-            if not kept.name.startswith("desired"):
-                kept.unlink()
+                regenerate_key(path)
+        for cached_file in self._state_dir(clusters).glob("*"):
+            if not cached_file.name.startswith("desired"):
+                cached_file.unlink()
         self.plugins.mkdir(exist_ok=True)
         for host_id in self.host_ids:
-            key = fresh_key(self.seed(host_id))
+            key = regenerate_key(self.seed(host_id))
             enrollment.append(enrollment_entry(host_id, key, self.cluster_id, (*APPS, CHAT)))
-        enrollment += self._foreign_entries()
+        enrollment += self._user_enrollments()
         write_private(self.file("enrollment.toml"), "\n".join(enrollment))
         write_private(self.file("nats.conf"), self._nats_conf(clusters))
         write_private(self.file("gateway.toml"), self._gateway_toml(clusters))
 
-    def _foreign_entries(self) -> list[str]:
+    def _user_enrollments(self) -> list[str]:
         """Return the enrollments that the user has added."""
         path = self.file("enrollment.toml")
         try:
@@ -280,27 +280,27 @@ class ClusterLayout:
         except ValueError:
             os.replace(path, path.with_name(path.name + ".refused"))
             return []
-        own = re.compile(re.escape(self.cluster_id) + "-[0-9]+")
-        kept = []
+        demo_host_pattern = re.compile(re.escape(self.cluster_id) + "-[0-9]+")
+        user_entries = []
         for entry in entries:
-            if not own.fullmatch(entry.host_id):
+            if not demo_host_pattern.fullmatch(entry.host_id):
                 text = enrollment_entry(entry.host_id, entry.key, entry.cluster, entry.apps)
                 if entry.expires is not None:
                     text += f"expires = {datetime.fromtimestamp(entry.expires, UTC).isoformat()}\n"
-                kept.append(text)
-        return kept
+                user_entries.append(text)
+        return user_entries
 
-    def _bus(self, clusters: Sequence["ClusterLayout"]) -> list[str]:
+    def _nats_urls(self, clusters: Sequence["ClusterLayout"]) -> list[str]:
         """Return all NATS URLs, starting with this cluster's because clients prefer the first."""
-        return [f"nats://{cluster.nats}" for cluster in self._first(clusters)]
+        return [f"nats://{cluster.nats}" for cluster in self._self_first(clusters)]
 
-    def _state(self, clusters: Sequence["ClusterLayout"]) -> Path:
+    def _state_dir(self, clusters: Sequence["ClusterLayout"]) -> Path:
         """Return the state cache directory, which depends on the cluster count as
         in `_nats_conf`.
         """
         return self.file(f"state-{len(clusters)}")
 
-    def _first(self, clusters: Sequence["ClusterLayout"]) -> list["ClusterLayout"]:
+    def _self_first(self, clusters: Sequence["ClusterLayout"]) -> list["ClusterLayout"]:
         """Return all clusters, starting with this cluster."""
         return [self, *(cluster for cluster in clusters if cluster is not self)]
 
@@ -318,9 +318,9 @@ class ClusterLayout:
             lines.append(f"cluster {{ name: smartgw-demo, {listen}, {options} }}")
         # Use a separate directory per server count, because a single server cannot resume from the
         # data of a three-server cluster.
-        kept = self.file(f"jetstream-{len(clusters)}")
-        bounds = "max_memory_store: 64MB, max_file_store: 1GB"
-        lines.append(f"jetstream {{ store_dir: {json.dumps(str(kept))}, {bounds} }}")
+        store_dir = self.file(f"jetstream-{len(clusters)}")
+        limits = "max_memory_store: 64MB, max_file_store: 1GB"
+        lines.append(f"jetstream {{ store_dir: {json.dumps(str(store_dir))}, {limits} }}")
         return "\n".join(lines) + "\n"
 
     def _gateway_toml(self, clusters: Sequence["ClusterLayout"]) -> str:
@@ -330,7 +330,7 @@ class ClusterLayout:
             "base_domains": [BASE_DOMAIN],
             # Include the other clusters' API hostnames, because apps are shared and must not use
             # any of these labels.
-            "hostnames": [cluster.api_hostname for cluster in self._first(clusters)],
+            "hostnames": [cluster.api_hostname for cluster in self._self_first(clusters)],
             "host_networks": ["127.0.0.0/8"],
         }
         sections: dict[str, dict[str, object]] = {
@@ -340,7 +340,7 @@ class ClusterLayout:
             "proxy": {"default_catalog": CATALOG},
             # Let users try both HTTP and HTTPS.
             "certs": {"redirect": False},
-            "nats": {"servers": self._bus(clusters)},
+            "nats": {"servers": self._nats_urls(clusters)},
             # A short heartbeat fills the host table quickly. The lease keeps its default length,
             # because hosts added by the user send a heartbeat only every 5 s.
             "discovery": {
@@ -350,10 +350,10 @@ class ClusterLayout:
             "enrollment": {"mode": "required", "file": str(self.file("enrollment.toml"))},
             "redis": {"servers": [f"valkey://{self.valkey}"]},
             "identity": {"seed_file": str(self.file("cluster.seed"))},
-            "encryption": {"key_file": str(self.vault)},
+            "encryption": {"key_file": str(self.encryption_key_file)},
             "peers": {"file": str(self.directory)},
             "state": {
-                "dir": str(self._state(clusters)),
+                "dir": str(self._state_dir(clusters)),
                 "bucket": "smartgw",
                 # Two replicas would need both servers for a quorum, so neither could fail.
                 "replicas": 3 if len(clusters) > 2 else 1,
@@ -373,7 +373,7 @@ class ClusterLayout:
             "jwks_file": str(issuer_keys(self.folder)),
             "roles": ["service", "session"],
         }
-        site = {kind: str(self.folder / f"site.{end}") for kind, end in _SITE.items()}
+        site = {kind: str(self.folder / f"site.{extension}") for kind, extension in _SITE_FILE_EXTENSIONS.items()}
         tables = [f"\n[{name}]\n{toml(values)}" for name, values in sections.items()]
         tables.append(f"\n[[auth.issuer]]\n{toml(issuer)}")
         tables.append(f"\n[[certs.files]]\n{toml(site)}")
@@ -392,9 +392,9 @@ def nats_binary() -> str:
 
 def plan(count: int, hosts: int, port: int, folder: Path) -> list[ClusterLayout]:
     """Lay out the demo's clusters, using ports that are currently free."""
-    ports = Ports()
+    ports = PortAllocator()
     clusters = []
-    first = {
+    base_ports = {
         "http": port,
         "internal": INTERNAL_PORT,
         "nats": NATS_PORT,
@@ -403,12 +403,12 @@ def plan(count: int, hosts: int, port: int, folder: Path) -> list[ClusterLayout]
         "dns": DNS_PORT,
     }
     for index, cluster_id in enumerate(CLUSTER_IDS[:count]):
-        wanted = {name: number + index if number else 0 for name, number in first.items()}
+        wanted = {name: number + index if number else 0 for name, number in base_ports.items()}
         if not port:
             # Otherwise a second demo could take the default port of a briefly stopped component.
             wanted = dict.fromkeys(wanted, 0)
         used = {name: ports.choose(wanted[name], datagrams=name == "dns") for name in wanted}
-        taken = (MovedPort(wanted[name], used[name]) for name in wanted)
+        moved = (MovedPort(wanted[name], used[name]) for name in wanted)
         clusters.append(
             ClusterLayout(
                 cluster_id=cluster_id,
@@ -416,7 +416,7 @@ def plan(count: int, hosts: int, port: int, folder: Path) -> list[ClusterLayout]
                 **{name: f"127.0.0.1:{number}" for name, number in used.items()},
                 route_port=ports.choose(),
                 host_ids=tuple(f"{cluster_id}-{number}" for number in range(1, hosts + 1)),
-                taken=tuple(pair for pair in taken if pair.wanted not in (0, pair.used)),
+                taken=tuple(pair for pair in moved if pair.wanted not in (0, pair.used)),
             )
         )
     return clusters
@@ -432,7 +432,7 @@ def write_directory(clusters: Sequence[ClusterLayout]) -> None:
 
     The gateways connect without TLS, because all traffic stays on loopback.
     """
-    listed = [
+    entries = [
         {
             "id": cluster.cluster_id,
             "gateways": [f"http://{cluster.http}"],
@@ -441,11 +441,11 @@ def write_directory(clusters: Sequence[ClusterLayout]) -> None:
         }
         for cluster in clusters
     ]
-    document = {"affinity": True, "failover": True, "clusters": listed}
+    document = {"affinity": True, "failover": True, "clusters": entries}
     write_private(clusters[0].directory, json.dumps(document, indent=2) + "\n")
 
 
-def fresh_key(path: Path) -> PublicKey:
+def regenerate_key(path: Path) -> PublicKey:
     """Generate a key file, replacing any existing file, and return the public key."""
     path.unlink(missing_ok=True)
     return keyfile.generate(path).public_key
@@ -462,7 +462,7 @@ def toml(values: Mapping[str, object]) -> str:
 def write_issuer(folder: Path) -> dict[str, str]:
     """Generate the issuer key and its JWKS file, and return the tokens for demo.json."""
     seed = folder / "issuer.seed"
-    fresh_key(seed)
+    regenerate_key(seed)
     identity = keyfile.load(seed)
     write_private(issuer_keys(folder), key_set([identity.public_key]))
     now = time.time()

@@ -18,21 +18,21 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.os.scratch import write_private
-from smartgw.cli.client import ApiEndpoint, ask, done
+from smartgw.cli.client import ApiEndpoint, send_api_request, response_body
 from smartgw.cli.errors import CommandError
 from smartgw.commands.demo.cluster import BASE_DOMAIN
 
-REVIVED_SECONDS: Final = 30.0
+RESTART_TIMEOUT: Final = 30.0
 LIMITED_CLIENT: Final = "127.0.0.77"
 _DAY: Final = 86_400
 
 
 @dataclass(frozen=True, slots=True)
-class BrokenDemo:
+class RunningDemo:
     """A running demo to inject faults into. `info` is the content of its demo.json."""
 
     folder: Path
-    facts: Mapping[str, Any]
+    info: Mapping[str, Any]
 
     @property
     def first(self) -> Mapping[str, Any]:
@@ -41,55 +41,55 @@ class BrokenDemo:
 
     @property
     def clusters(self) -> list[Mapping[str, Any]]:
-        return list(self.facts["clusters"])
+        return list(self.info["clusters"])
 
     @property
     def app(self) -> Mapping[str, Any]:
         """The app that the faults affect."""
-        found: Mapping[str, Any] = self.facts["apps"][0]
-        return found
+        app_info: Mapping[str, Any] = self.info["apps"][0]
+        return app_info
 
     @property
     def owner(self) -> Mapping[str, Any]:
         """The cluster that owns the affected app."""
-        return next(one for one in self.clusters if one["id"] == self.app["owner"])
+        return next(entry for entry in self.clusters if entry["id"] == self.app["owner"])
 
     def call(
         self,
         method: str,
         path: str,
         body: Mapping[str, object] | None = None,
-        at: Mapping[str, Any] | None = None,
+        cluster: Mapping[str, Any] | None = None,
     ) -> Any:
         """Call the API of a cluster's gateway (the first cluster by default).
         Raises CommandError.
         """
-        internal = (at or self.first)["internal"]
-        endpoint = ApiEndpoint(internal, self.facts["tokens"]["service"])
-        return done(ask(endpoint, method, path, body), (200, 201, 204))
+        internal = (cluster or self.first)["internal"]
+        endpoint = ApiEndpoint(internal, self.info["tokens"]["service"])
+        return response_body(send_api_request(endpoint, method, path, body), (200, 201, 204))
 
     @contextmanager
-    def without(self, *pids: int) -> Iterator[None]:
+    def kill_temporarily(self, *pids: int) -> Iterator[None]:
         """Kill these processes, and have the demo restart them when the block exits."""
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
         try:
             yield
         finally:
-            self.revive(pids)
+            self.restart(pids)
 
-    def revive(self, pids: tuple[int, ...]) -> None:
+    def restart(self, pids: tuple[int, ...]) -> None:
         """Signal the demo to restart its exited processes, and wait until it has done so."""
-        os.kill(self.facts["pid"], signal.SIGUSR1)
-        deadline = time.monotonic() + REVIVED_SECONDS
+        os.kill(self.info["pid"], signal.SIGUSR1)
+        deadline = time.monotonic() + RESTART_TIMEOUT
         # After the restart, demo.json lists new PIDs.
-        while any(f" {pid}" in _text(self.folder) for pid in pids):
+        while any(f" {pid}" in _read_demo_file(self.folder) for pid in pids):
             if time.monotonic() > deadline:
                 raise CommandError("timed out waiting for the demo to restart the killed processes")
             time.sleep(0.05)
 
 
-def _text(folder: Path) -> str:
+def _read_demo_file(folder: Path) -> str:
     try:
         return (folder / "demo.json").read_text()
     except FileNotFoundError:
@@ -99,30 +99,30 @@ def _text(folder: Path) -> str:
 # ---- the faults ----
 
 
-def _nats_down(demo: BrokenDemo) -> AbstractContextManager[None]:
+def _nats_down(demo: RunningDemo) -> AbstractContextManager[None]:
     """Kill the NATS servers."""
-    return demo.without(*(cluster["pids"]["nats"] for cluster in demo.clusters))
+    return demo.kill_temporarily(*(cluster["pids"]["nats"] for cluster in demo.clusters))
 
 
-def _redis_down(demo: BrokenDemo) -> AbstractContextManager[None]:
+def _redis_down(demo: RunningDemo) -> AbstractContextManager[None]:
     """Kill one cluster's Valkey server."""
-    return demo.without(demo.first["pids"]["valkey"])
+    return demo.kill_temporarily(demo.first["pids"]["valkey"])
 
 
-def _cluster_unreachable(demo: BrokenDemo) -> AbstractContextManager[None]:
+def _cluster_unreachable(demo: RunningDemo) -> AbstractContextManager[None]:
     """Kill the gateway and the hosts of the cluster that owns an app."""
     pids = demo.owner["pids"]
-    return demo.without(*pids["gateway"], *pids["hosts"].values())
+    return demo.kill_temporarily(*pids["gateway"], *pids["hosts"].values())
 
 
 @contextmanager
-def _host_unverified(demo: BrokenDemo) -> Iterator[None]:
+def _host_unverified(demo: RunningDemo) -> Iterator[None]:
     """Kill a host and let another program take over its port."""
     host, pid = list(demo.owner["pids"]["hosts"].items())[-1]
-    address = str(demo.call("GET", f"/api/v3/hosts/{host}", at=demo.owner)["address"])
+    address = str(demo.call("GET", f"/api/v3/hosts/{host}", cluster=demo.owner)["address"])
     port = int(address.rpartition(":")[2])
     # The gateway only notices the killed host while clients are sending requests.
-    with _requests(demo, "127.0.0.78", 5.0, demo.owner), demo.without(pid):
+    with _background_requests(demo, "127.0.0.78", 5.0, demo.owner), demo.kill_temporarily(pid):
         server = _listen(port)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
@@ -152,18 +152,18 @@ def _listen(port: int) -> ThreadingHTTPServer:
 
 
 @contextmanager
-def _clients_rate_limited(demo: BrokenDemo) -> Iterator[None]:
+def _clients_rate_limited(demo: RunningDemo) -> Iterator[None]:
     """Send more requests from one address than its limit allows."""
     refused = threading.Event()
     with contextlib.ExitStack() as stack:
         for _ in range(4):
-            stack.enter_context(_requests(demo, LIMITED_CLIENT, 50.0, refused=refused))
+            stack.enter_context(_background_requests(demo, LIMITED_CLIENT, 50.0, refused=refused))
         refused.wait()
         yield
 
 
 @contextmanager
-def _app_slow(demo: BrokenDemo) -> Iterator[None]:
+def _app_slow(demo: RunningDemo) -> Iterator[None]:
     """Repeatedly pause a host while clients send requests to the app."""
     pid = list(demo.owner["pids"]["hosts"].values())[-1]
 
@@ -178,13 +178,13 @@ def _app_slow(demo: BrokenDemo) -> Iterator[None]:
 
     with contextlib.ExitStack() as stack:
         for number in range(8):
-            stack.enter_context(_requests(demo, f"127.0.1.{number + 1}", 5.0, demo.owner))
-        stack.enter_context(_meanwhile(slow_down))
+            stack.enter_context(_background_requests(demo, f"127.0.1.{number + 1}", 5.0, demo.owner))
+        stack.enter_context(_in_background(slow_down))
         yield
 
 
-def _requests(
-    demo: BrokenDemo,
+def _background_requests(
+    demo: RunningDemo,
     client: str,
     rate: float,
     cluster: Mapping[str, Any] | None = None,
@@ -206,11 +206,11 @@ def _requests(
                 connection.close()
         connection.close()
 
-    return _meanwhile(send)
+    return _in_background(send)
 
 
 @contextmanager
-def _meanwhile(run: Callable[[threading.Event], None]) -> Iterator[None]:
+def _in_background(run: Callable[[threading.Event], None]) -> Iterator[None]:
     """Run a function in a thread, and set its stop event when the block exits."""
     stop = threading.Event()
     thread = threading.Thread(target=run, args=(stop,))
@@ -223,7 +223,7 @@ def _meanwhile(run: Callable[[threading.Event], None]) -> Iterator[None]:
 
 
 @contextmanager
-def _changed(path: Path, text: str, after: Callable[[], None] = lambda: None) -> Iterator[None]:
+def _replace_temporarily(path: Path, text: str, after: Callable[[], None] = lambda: None) -> Iterator[None]:
     """Temporarily replace a file's content, calling `after` after the change and the restore."""
     before = path.read_text()
     write_private(path, text)
@@ -236,51 +236,51 @@ def _changed(path: Path, text: str, after: Callable[[], None] = lambda: None) ->
 
 
 @contextmanager
-def _certificate_expiring(demo: BrokenDemo) -> Iterator[None]:
+def _certificate_expiring(demo: RunningDemo) -> Iterator[None]:
     """Replace the certificate with one that expires in 9 days."""
-    from smartgw_certs.local import SITE_TERM, read_authority
+    from smartgw_certs.local import LEAF_LIFETIME, load_local_ca
 
-    authority = read_authority(
+    ca = load_local_ca(
         (demo.folder / "ca.pem").read_bytes(), (demo.folder / "ca.key").read_bytes()
     )
-    signed_at = time.time() - SITE_TERM.total_seconds() + 9.5 * _DAY
-    chain, key = authority.sign([BASE_DOMAIN, f"*.{BASE_DOMAIN}"], signed_at)
+    signed_at = time.time() - LEAF_LIFETIME.total_seconds() + 9.5 * _DAY
+    chain, key = ca.sign([BASE_DOMAIN, f"*.{BASE_DOMAIN}"], signed_at)
     with (
-        _changed(demo.folder / "site.key", key.decode()),
-        _changed(demo.folder / "site.pem", chain.decode()),
+        _replace_temporarily(demo.folder / "site.key", key.decode()),
+        _replace_temporarily(demo.folder / "site.pem", chain.decode()),
     ):
         yield
 
 
 @contextmanager
-def _domain_unverified(demo: BrokenDemo) -> Iterator[None]:
+def _domain_unverified(demo: RunningDemo) -> Iterator[None]:
     """Claim a domain, but publish its TXT record under the wrong name."""
     domain = "www.example.test"
     claim = f"/api/v3/apps/{demo.app['app_id']}/domains/{domain}"
     records = demo.call("PUT", claim, {})["expected"]
-    value = next(one["value"] for one in records if one["proof"] == "txt")
-    wrong = f"/api/v3/dns/zones/example.test/rrsets/{domain}./TXT"
-    demo.call("PUT", wrong, {"ttl": 5, "rdata": [json.dumps(value)]})
+    value = next(entry["value"] for entry in records if entry["proof"] == "txt")
+    wrong_record = f"/api/v3/dns/zones/example.test/rrsets/{domain}./TXT"
+    demo.call("PUT", wrong_record, {"ttl": 5, "rdata": [json.dumps(value)]})
     try:
         demo.call("POST", f"{claim}/check")
         yield
     finally:
         demo.call("DELETE", claim)
-        demo.call("DELETE", wrong)
+        demo.call("DELETE", wrong_record)
 
 
 @contextmanager
-def _config_rejected(demo: BrokenDemo) -> Iterator[None]:
+def _config_rejected(demo: RunningDemo) -> Iterator[None]:
     """Write an invalid value to a gateway's configuration and trigger a reload."""
     file = demo.folder / f"{demo.first['id']}-gateway.toml"
     text = file.read_text().replace('"127.0.0.0/8"', '"127.0.0.0/88"')
     (pid,) = demo.first["pids"]["gateway"]
-    with _changed(file, text, lambda: os.kill(pid, signal.SIGHUP)):
+    with _replace_temporarily(file, text, lambda: os.kill(pid, signal.SIGHUP)):
         yield
 
 
 @contextmanager
-def _hostname_shadowed(demo: BrokenDemo) -> Iterator[None]:
+def _hostname_shadowed(demo: RunningDemo) -> Iterator[None]:
     """Add a TXT record at an app's hostname, which shadows the wildcard record."""
     record = f"/api/v3/dns/zones/{BASE_DOMAIN}/rrsets/{demo.app['hostname']}./TXT"
     demo.call("PUT", record, {"ttl": 60, "rdata": ['"hello"']})
@@ -290,7 +290,7 @@ def _hostname_shadowed(demo: BrokenDemo) -> Iterator[None]:
         demo.call("DELETE", record)
 
 
-FAULTS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]] = {
+FAULTS: Final[Mapping[str, Callable[[RunningDemo], AbstractContextManager[None]]]] = {
     "nats_down": _nats_down,
     "host_unverified": _host_unverified,
     "cluster_unreachable": _cluster_unreachable,
@@ -305,7 +305,7 @@ FAULTS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]
 """The fault injectors, keyed by the problem ID that `smartgw status` then reports."""
 
 
-def cause(fault: str, folder: Path, where: str) -> int:
+def inject_fault(fault: str, folder: Path, dir_option: str) -> int:
     """Inject a fault until Ctrl-C or SIGTERM, then undo it.
 
     `dir_option` is the `--dir` option to show in suggested commands.
@@ -314,7 +314,7 @@ def cause(fault: str, folder: Path, where: str) -> int:
         CommandError: No demo is running in the directory.
     """
     try:
-        facts = json.loads((folder / "demo.json").read_bytes())
+        info = json.loads((folder / "demo.json").read_bytes())
     except FileNotFoundError:
         raise CommandError(
             f"no demo is running in {folder}; start one with: smartgw demo"
@@ -322,9 +322,9 @@ def cause(fault: str, folder: Path, where: str) -> int:
     stopped = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stopped.set())
-    with FAULTS[fault](BrokenDemo(folder, facts)):
+    with FAULTS[fault](RunningDemo(folder, info)):
         print(
-            f"Injected {fault}. Check: smartgw status{where}. Press Ctrl-C to undo it.", flush=True
+            f"Injected {fault}. Check: smartgw status{dir_option}. Press Ctrl-C to undo it.", flush=True
         )
         stopped.wait()
     print("repaired", flush=True)

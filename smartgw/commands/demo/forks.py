@@ -54,7 +54,7 @@ def _run(
     try:
         os.setsid()
         if exit_with_parent(parent):
-            _forget_parent(*outputs)
+            _reset_inherited_state(*outputs)
             if not imported:
                 os.execvpe(command[0], list(command), env)
             code = _run_module(command, env)
@@ -66,7 +66,7 @@ def _run(
         os._exit(code)
 
 
-def _forget_parent(output: int, errors: int) -> None:
+def _reset_inherited_state(output: int, errors: int) -> None:
     """Reset signal handlers and file descriptors as if a new program had started."""
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
@@ -89,10 +89,10 @@ def _run_module(command: Sequence[str], env: Mapping[str, str]) -> int:
     sys.modules.pop(f"{command[2]}.__main__" if is_package else command[2], None)
     try:
         runpy.run_module(command[2], run_name="__main__", alter_sys=True)
-    except SystemExit as end:
-        if end.code is None or isinstance(end.code, int):
-            return end.code or 0
-        print(end.code, file=sys.stderr)
+    except SystemExit as exit_error:
+        if exit_error.code is None or isinstance(exit_error.code, int):
+            return exit_error.code or 0
+        print(exit_error.code, file=sys.stderr)
         return 1
     except BaseException:
         traceback.print_exc()

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-Facts = Mapping[str, Any]
+DemoInfo = Mapping[str, Any]
 Lines = list[tuple[str, str]]
 
 
-def introduction(facts: Facts, folder: Path, pid: int, command: str, where: str) -> Iterator[str]:
+def introduction(info: DemoInfo, folder: Path, pid: int, command: str, dir_option: str) -> Iterator[str]:
     """Yield the lines of the welcome screen.
 
     Args:
@@ -21,44 +21,44 @@ def introduction(facts: Facts, folder: Path, pid: int, command: str, where: str)
         command: The command that runs `smartgw` in this environment.
         dir_option: The `--dir` option with a leading space, or "".
     """
-    first, *others = facts["clusters"]
+    first, *others = info["clusters"]
     ports = ", ".join(f"{cluster['id']} at {_port(cluster)}" for cluster in others)
     yield f"Open these at {first['id']} (or {ports})" if others else "Open"
-    for app in facts["apps"]:
+    for app in info["apps"]:
         yield f"  {_origin(app['hostname'], first)}/"
-    near = where.removeprefix(" --dir ") or ".demo"
-    secure = _origin(facts["apps"][0]["hostname"], first, "https")
-    yield f"  {secure}/ (first run: sh {near}/trust.sh)"
-    yield f"  or curl --cacert {near}/ca.pem {secure}/"
+    demo_dir = dir_option.removeprefix(" --dir ") or ".demo"
+    https_origin = _origin(info["apps"][0]["hostname"], first, "https")
+    yield f"  {https_origin}/ (first run: sh {demo_dir}/trust.sh)"
+    yield f"  or curl --cacert {demo_dir}/ca.pem {https_origin}/"
     yield ""
     yield "Things to try"
-    yield from _table(_first_steps(facts, command, where))
+    yield from _table(_first_steps(info, command, dir_option))
     if others:
         yield ""
-        yield from _failover(facts, pid)
+        yield from _failover(info, pid)
     yield ""
     yield f"Press Ctrl-C to stop. Logs and keys are in {folder}"
 
 
-def _first_steps(facts: Facts, command: str, where: str) -> Lines:
-    first, app = facts["clusters"][0], facts["apps"][0]
-    owner = _cluster(facts, app["owner"])
-    asked = next((cluster for cluster in facts["clusters"] if cluster is not owner), owner)
+def _first_steps(info: DemoInfo, command: str, dir_option: str) -> Lines:
+    first, app = info["clusters"][0], info["apps"][0]
+    owner = _cluster(info, app["owner"])
+    entry_cluster = next((cluster for cluster in info["clusters"] if cluster is not owner), owner)
     return [
         (f"curl {_origin(app['hostname'], first)}/echo", "the request"),
-        (f"curl -X POST {_origin(app['hostname'], asked)}/counter", f"goes to {owner['id']}"),
-        (f"{command} page{where}", "status page"),
-        (f"{command} explain {app['hostname']}{where}", "how it is routed"),
-        (f"{command} apps suspend {app['app_id']}{where}", "undo: resume"),
-        (f"{command} host http://127.0.0.1:3000{where}", "your app joins"),
+        (f"curl -X POST {_origin(app['hostname'], entry_cluster)}/counter", f"goes to {owner['id']}"),
+        (f"{command} page{dir_option}", "status page"),
+        (f"{command} explain {app['hostname']}{dir_option}", "how it is routed"),
+        (f"{command} apps suspend {app['app_id']}{dir_option}", "undo: resume"),
+        (f"{command} host http://127.0.0.1:3000{dir_option}", "your app joins"),
     ]
 
 
-def _failover(facts: Facts, pid: int) -> Iterator[str]:
+def _failover(info: DemoInfo, pid: int) -> Iterator[str]:
     """Yield the commands that stop parts of the owner cluster, to try failover."""
-    app = facts["apps"][0]
-    owner = _cluster(facts, app["owner"])
-    other = next(cluster for cluster in facts["clusters"] if cluster is not owner)
+    app = info["apps"][0]
+    owner = _cluster(info, app["owner"])
+    other = next(cluster for cluster in info["clusters"] if cluster is not owner)
     pids = owner["pids"]
     hosts = " ".join(map(str, pids["hosts"].values()))
     yield (
@@ -76,8 +76,8 @@ def _failover(facts: Facts, pid: int) -> Iterator[str]:
     )
 
 
-def _cluster(facts: Facts, cluster_id: str) -> Mapping[str, Any]:
-    return next(cluster for cluster in facts["clusters"] if cluster["id"] == cluster_id)
+def _cluster(info: DemoInfo, cluster_id: str) -> Mapping[str, Any]:
+    return next(cluster for cluster in info["clusters"] if cluster["id"] == cluster_id)
 
 
 def _port(cluster: Mapping[str, Any], scheme: str = "http") -> str:
@@ -91,4 +91,4 @@ def _origin(hostname: str, cluster: Mapping[str, Any], scheme: str = "http") -> 
 def _table(lines: Iterable[tuple[str, str]]) -> Iterator[str]:
     lines = list(lines)
     width = max(len(command) for command, _ in lines)
-    return (f"  {command:<{width}}  # {what}" for command, what in lines)
+    return (f"  {command:<{width}}  # {description}" for command, description in lines)

@@ -79,9 +79,9 @@ $("say").addEventListener("submit", event => {
 """
 
 
-def page(app_id: str, facts: Iterable[tuple[str, str]], count: int) -> str:
+def page(app_id: str, details: Iterable[tuple[str, str]], count: int) -> str:
     """Render the page, listing `details` in order."""
-    rows = "\n".join(f"<dt>{escape(name)}</dt><dd>{escape(value)}</dd>" for name, value in facts)
+    rows = "\n".join(f"<dt>{escape(name)}</dt><dd>{escape(value)}</dd>" for name, value in details)
     return f"""<!doctype html>
 <html lang="en">
 <meta charset="utf-8">

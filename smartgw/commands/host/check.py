@@ -20,24 +20,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.client import ApiEndpoint, Unreachable, ask
+from smartgw.cli.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, folded, width
+from smartgw.cli.output import with_label, wrap_line, width
 from smartgw.commands.host import join
 from smartgw_hosts import keyfile
-from smartgw_hosts.agent import FIRST_SECONDS, HostAgent
-from smartgw_hosts.bus.client import BusAway
+from smartgw_hosts.agent import FIRST_CHALLENGE_SECONDS, HostAgent
+from smartgw_hosts.bus.client import NatsUnavailable
 from smartgw_hosts.bus.user_key import user_key
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrollment import enrollment_entry
-from smartgw_hosts.sidecar.deployments import ANY
+from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT
 from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
 from smartgw_hosts.sidecar.provider import Provider, unverified_tls
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.sidecar.upstream import (
-    TRUST_REMEDY,
+    UNTRUSTED_CERTIFICATE_FIX,
     AppPool,
     KeyMismatch,
     health_failure,
@@ -45,12 +45,12 @@ from smartgw_hosts.sidecar.upstream import (
     speaks_http2,
 )
 
-BUS_SECONDS = 7.0
+NATS_CONNECT_TIMEOUT = 7.0
 """The timeout in seconds for connecting to NATS. A single attempt can take 6 s."""
-HEARD_SECONDS = 3.0
+PROPAGATION_TIMEOUT = 3.0
 """Seconds to wait for a gateway to receive the announcement, or for the cluster list."""
-_LOOK_SECONDS = 0.05
-_NOT_TRUSTED = ("not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed")
+_POLL_INTERVAL = 0.05
+_UNTRUSTED_REASONS = ("not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,21 +62,21 @@ class CheckResult:
     remedy: str = ""
 
 
-Parts = Callable[[], tuple[HostAgent, Sidecar]]
+HostFactory = Callable[[], tuple[HostAgent, Sidecar]]
 
 
-async def check(args: argparse.Namespace, parts: Parts, member: join.Member | None) -> int:
+async def check(args: argparse.Namespace, create_host: HostFactory, demo_host: join.DemoHost | None) -> int:
     """Check a host that listens for gateway connections, and return the exit code."""
-    return await tell(_Check(args, member).steps(parts), as_json=args.json)
+    return await print_steps(_Check(args, demo_host).steps(create_host), as_json=args.json)
 
 
-async def tell(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> int:
+async def print_steps(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> int:
     """Print one line per step, stopping at the first failure, and return the exit code."""
     async with aclosing(results) as steps:
         async for step in steps:
             if as_json:
-                facts = {"step": step.name, "ok": not step.remedy, "text": step.text}
-                print(json.dumps(facts | {"remedy": step.remedy or None}), flush=True)
+                result = {"step": step.name, "ok": not step.remedy, "text": step.text}
+                print(json.dumps(result | {"remedy": step.remedy or None}), flush=True)
             else:
                 print("\n".join(_lines(step)), flush=True)
             if step.remedy:
@@ -86,36 +86,36 @@ async def tell(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> 
 
 def _lines(step: CheckResult) -> Iterator[str]:
     """Yield a step's result and fix. Terminal output is wrapped, except for text to copy."""
-    head = f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} "
+    label = f"{'failed' if step.remedy else 'ok':<7} {step.name:<11} "
     columns = width() if sys.stdout.isatty() else sys.maxsize
-    yield from beside(head, step.text, columns)
+    yield from with_label(label, step.text, columns)
     if step.remedy:
         advice, _, entry = step.remedy.rstrip().partition("\n\n")
         yield ""
         for line in advice.splitlines():
-            yield from folded(line, columns)
+            yield from wrap_line(line, columns)
         yield from ("", entry) if entry else ()
 
 
 class _Check:
     """Runs the checks for a listening host, in order."""
 
-    def __init__(self, args: argparse.Namespace, member: join.Member | None) -> None:
+    def __init__(self, args: argparse.Namespace, demo_host: join.DemoHost | None) -> None:
         self._args = args
-        self._demo = member.demo if member else demo_of(args.cluster)
-        own = self._demo and self._demo.cluster(args.cluster)
+        self._demo = demo_host.demo if demo_host else find_demo_with_cluster(args.cluster)
+        demo_cluster = self._demo and self._demo.cluster(args.cluster)
         self._gateways: Sequence[ApiEndpoint] = (
-            [own.gateway] if own else [ApiEndpoint(url) for url in args.gateway or ()]
+            [demo_cluster.gateway] if demo_cluster else [ApiEndpoint(url) for url in args.gateway or ()]
         )
 
-    async def steps(self, parts: Parts) -> AsyncGenerator[CheckResult, None]:
+    async def steps(self, create_host: HostFactory) -> AsyncGenerator[CheckResult, None]:
         """Yield the result of each step. The caller stops after the first failure."""
         args = self._args
-        for server in servers_of(args):
+        for server in upstream_servers(args):
             yield await check_app(server, http2=args.http2)
         yield check_key(args)
         try:
-            agent, sidecar = parts()
+            agent, sidecar = create_host()
         except OSError:
             yield CheckResult("options", "check the file path", "correct the file's name")
             return
@@ -129,58 +129,58 @@ class _Check:
                 yield await self._port_in_use(error)
                 stack.push_async_callback(agent.guard.stop)
                 agent.guard.start()
-                for step in await self._of_running_host():
+                for step in await self._check_running_host():
                     yield step
             else:
                 yield CheckResult("port", f"can listen on {args.listen.authority}")
                 await stack.enter_async_context(agent)
-                async for step in self._of_new_host(agent):
+                async for step in self._check_new_host(agent):
                     yield step
             for app in args.app:
-                yield await self._owner(agent, app)
+                yield await self._check_owner(agent, app)
 
     # ---- a host started for this check ----
 
-    async def _of_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
-        args, bus = self._args, ", ".join(_without_user(url) for url in self._args.nats)
-        if not await _until(lambda: agent.bus_connected, BUS_SECONDS):
+    async def _check_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
+        args, servers = self._args, ", ".join(_without_user(url) for url in self._args.nats)
+        if not await _wait_until(lambda: agent.nats_connected, NATS_CONNECT_TIMEOUT):
             remedy = "start NATS, or check --nats, --nats-nkey and --nats-ca"
-            if "authorization violation" in agent.bus.fault.lower():
+            if "authorization violation" in agent.nats.last_error.lower():
                 remedy = _authorization_fix(args.nats_nkey)
-            yield CheckResult("bus", agent.bus.fault or f"{bus} is not responding", remedy)
+            yield CheckResult("bus", agent.nats.last_error or f"{servers} is not responding", remedy)
             return
-        yield CheckResult("bus", f"connected: {bus}")
-        yield await self._announced(agent)
-        await _until(lambda: agent.responder.signed_at is not None, FIRST_SECONDS)
+        yield CheckResult("bus", f"connected: {servers}")
+        yield await self._check_announcement(agent)
+        await _wait_until(lambda: agent.responder.signed_at is not None, FIRST_CHALLENGE_SECONDS)
         if agent.responder.signed_at is not None:
             yield CheckResult("enrolled", f"a gateway of cluster {args.cluster} trusts this key")
             yield CheckResult(
                 "challenged", f"this host passed the key challenge at {args.announce}"
             )
             return
-        host = await self._host_as_seen()
+        host = await self._fetch_host()
         if host is not None:
-            for step in self._judged(host):
+            for step in self._results_for(host):
                 yield step
             return
-        why, entry = agent.unchallenged()
-        text = f"no gateway has challenged this host for {FIRST_SECONDS:.0f} s"
-        yield CheckResult("enrolled", text, f"{why}\n\n{entry}")
+        reason, entry = agent.diagnose()
+        text = f"no gateway has challenged this host for {FIRST_CHALLENGE_SECONDS:.0f} s"
+        yield CheckResult("enrolled", text, f"{reason}\n\n{entry}")
 
-    async def _announced(self, agent: HostAgent) -> CheckResult:
+    async def _check_announcement(self, agent: HostAgent) -> CheckResult:
         """Check that NATS accepts the announcement and, if possible, that a gateway receives it."""
         args = self._args
         subject = f"smartgw.{args.cluster}.host.{args.id}.>"
         try:
-            await agent.bus.ping()
-        except BusAway as error:
+            await agent.nats.ping()
+        except NatsUnavailable as error:
             return CheckResult("announced", str(error), "check whether NATS is overloaded")
-        if agent.bus.fault:
+        if agent.nats.last_error:
             remedy = f"allow this host's NATS user to publish to {subject}"
-            return CheckResult("announced", agent.bus.fault, remedy)
-        deadline = time.monotonic() + HEARD_SECONDS
-        while self._gateways and await self._host_as_seen() is None:
-            if not await self._can_ask():
+            return CheckResult("announced", agent.nats.last_error, remedy)
+        deadline = time.monotonic() + PROPAGATION_TIMEOUT
+        while self._gateways and await self._fetch_host() is None:
+            if not await self._can_query_hosts():
                 break
             if time.monotonic() > deadline:
                 return CheckResult(
@@ -195,22 +195,22 @@ class _Check:
                         "by reason"
                     ),
                 )
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_INTERVAL)
         return CheckResult("announced", f"as {args.id}, for {', '.join(map(ascii, args.app))}")
 
     # ---- a host that is already running ----
 
     async def _port_in_use(self, error: OSError) -> CheckResult:
         args = self._args
-        where = args.listen.authority
+        address = args.listen.authority
         if error.errno == errno.EADDRINUSE and await asyncio.to_thread(self._is_this_host):
             return CheckResult(
-                "port", f"this host is already running on {where}; checking the running process"
+                "port", f"this host is already running on {address}; checking the running process"
             )
         text = error.strerror or str(error)
         return CheckResult(
             "port",
-            f"{where}: {text}",
+            f"{address}: {text}",
             "stop the process that uses this port, or choose another address with --listen",
         )
 
@@ -218,7 +218,7 @@ class _Check:
         """Challenge the program at this host's address to find out whether it is this host."""
         args, identity = self._args, keyfile.load(self._args.key)
         now_ms = time.time_ns() // 1_000_000
-        asked = challenge.Challenge(
+        probe = challenge.Challenge(
             nonce=os.urandom(challenge.NONCE_BYTES),
             gateway_id="check",
             cluster_id=args.cluster,
@@ -227,21 +227,21 @@ class _Check:
             key=identity.public_key,
             issued_ms=now_ms,
         )
-        body = challenge.request(asked).partition(b"\r\n\r\n")[2]
+        body = challenge.request(probe).partition(b"\r\n\r\n")[2]
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(args.listen.host, args.listen.host)
         connection = http.client.HTTPConnection(host, args.listen.port, timeout=2)
         try:
             connection.request("POST", challenge.PATH.decode(), body)
-            answer = connection.getresponse()
-            return challenge.judge(asked, answer.status, answer.read(challenge.BODY_BYTES)).ok
+            response = connection.getresponse()
+            return challenge.verify_response(probe, response.status, response.read(challenge.MAX_CHALLENGE_BYTES)).ok
         except (OSError, http.client.HTTPException):
             return False
         finally:
             connection.close()
 
-    async def _of_running_host(self) -> list[CheckResult]:
-        host = await self._host_as_seen()
-        unseen = CheckResult(
+    async def _check_running_host(self) -> list[CheckResult]:
+        host = await self._fetch_host()
+        no_status = CheckResult(
             "enrolled",
             "cannot get the running host's status from any gateway",
             (
@@ -250,34 +250,34 @@ class _Check:
                 "gateway's user"
             ),
         )
-        return [unseen] if host is None else self._judged(host)
+        return [no_status] if host is None else self._results_for(host)
 
     # ---- the gateway's view ----
 
-    async def _can_ask(self) -> bool:
+    async def _can_query_hosts(self) -> bool:
         """Return whether any gateway lets us list hosts, as a demo or local gateway does."""
-        return any([await asyncio.to_thread(_tells, gateway) for gateway in self._gateways])
+        return any([await asyncio.to_thread(_can_list_hosts, gateway) for gateway in self._gateways])
 
-    async def _host_as_seen(self) -> dict[str, Any] | None:
+    async def _fetch_host(self) -> dict[str, Any] | None:
         """Return the gateway's view of this host, or None."""
         for gateway in self._gateways:
             with suppress(Unreachable):
                 path = f"/api/v3/hosts/{self._args.id}"
-                answer = await asyncio.to_thread(ask, gateway, "GET", path)
-                if answer.status == 200 and isinstance(answer.body, dict):
-                    return answer.body
+                response = await asyncio.to_thread(send_api_request, gateway, "GET", path)
+                if response.status == 200 and isinstance(response.body, dict):
+                    return response.body
         return None
 
-    def _judged(self, host: dict[str, Any]) -> list[CheckResult]:
+    def _results_for(self, host: dict[str, Any]) -> list[CheckResult]:
         """Convert the gateway's view of this host into check results."""
         args, reason = self._args, str(host["reason"])
-        told = f"the gateway reports: {host['state']}, {reason}"
+        summary = f"the gateway reports: {host['state']}, {reason}"
         if host["detail"]:
-            told += f" ({host['detail']})"
-        if reason in _NOT_TRUSTED:
+            summary += f" ({host['detail']})"
+        if reason in _UNTRUSTED_REASONS:
             key = keyfile.load(args.key).public_key
             entry = enrollment_entry(args.id, key, args.cluster, args.app)
-            return [CheckResult("enrolled", told, f"enroll it with this entry:\n\n{entry}")]
+            return [CheckResult("enrolled", summary, f"enroll it with this entry:\n\n{entry}")]
         trusted = CheckResult("enrolled", f"a gateway of cluster {args.cluster} trusts this key")
         if host["state"] == "healthy":
             return [
@@ -288,32 +288,32 @@ class _Check:
             f"see {reason.partition(':')[0]!r} in docs/hosts.md; gateways connect to "
             f"{args.announce}"
         )
-        return [trusted, CheckResult("challenged", told, remedy)]
+        return [trusted, CheckResult("challenged", summary, remedy)]
 
-    async def _owner(self, agent: HostAgent, app: str) -> CheckResult:
+    async def _check_owner(self, agent: HostAgent, app: str) -> CheckResult:
         """Report the app's owner cluster and whether it has a healthy host for the app."""
-        cluster, shown = self._args.cluster, ascii(app)[1:-1]
+        cluster, app_name = self._args.cluster, ascii(app)[1:-1]
         if self._args.gateway:
-            await _until(lambda: agent.owner_of(app) is not None, HEARD_SECONDS)
+            await _wait_until(lambda: agent.owner_of(app) is not None, PROPAGATION_TIMEOUT)
         owner = agent.owner_of(app)
         if owner is None:
-            return CheckResult("owner", f"unknown for {shown}; pass --gateway to look it up")
+            return CheckResult("owner", f"unknown for {app_name}; pass --gateway to look it up")
         if owner == cluster:
-            return CheckResult("owner", f"{cluster} owns {shown}: reads and writes come here")
-        there = self._demo and self._demo.cluster(owner)
-        if there and not await asyncio.to_thread(_has_host, there.gateway, app):
-            text = f"{owner} owns {shown} and has no healthy host for it, so writes get 503"
+            return CheckResult("owner", f"{cluster} owns {app_name}: reads and writes come here")
+        owner_cluster = self._demo and self._demo.cluster(owner)
+        if owner_cluster and not await asyncio.to_thread(_has_host, owner_cluster.gateway, app):
+            text = f"{owner} owns {app_name} and has no healthy host for it, so writes get 503"
             return CheckResult("owner", text, f"join that cluster: --cluster {owner}")
         text = (
-            f"{owner} owns {shown}: its hosts handle writes, and this host is a fallback for reads"
+            f"{owner} owns {app_name}: its hosts handle writes, and this host is a fallback for reads"
         )
         return CheckResult("owner", text)
 
 
-def servers_of(args: argparse.Namespace) -> list[Provider]:
+def upstream_servers(args: argparse.Namespace) -> list[Provider]:
     """Return the upstream options for the app and for each named `--deployment` server."""
     app: Provider = args.provider
-    urls = [url for name, url in args.deployment or () if name != ANY]
+    urls = [url for name, url in args.deployment or () if name != ANY_DEPLOYMENT]
     return [app, *(app.for_server(read_app_address(url)) for url in urls)]
 
 
@@ -338,17 +338,17 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
         ):
             text += f", but {advice}"
     except ssl.SSLCertVerificationError as error:
-        fault = f"{to} has no valid certificate ({error.verify_message})"
-        return CheckResult("app", fault, await _trust_remedy(to))
+        problem = f"{to} has no valid certificate ({error.verify_message})"
+        return CheckResult("app", problem, await _certificate_fix(to))
     except KeyMismatch as error:
         remedy = "if the key was replaced on purpose, update --upstream-key"
         return CheckResult("app", f"{to} {error}", remedy)
     except ssl.SSLError as error:
-        fault = f"the TLS handshake with {to} failed ({error.reason})"
-        return CheckResult("app", fault, f"if the app does not use TLS, use http://{to.authority}")
+        problem = f"the TLS handshake with {to} failed ({error.reason})"
+        return CheckResult("app", problem, f"if the app does not use TLS, use http://{to.authority}")
     except socket.gaierror as error:
-        fault = f"the hostname of {to} does not resolve ({error.strerror})"
-        return CheckResult("app", fault, "correct the URL, or add the hostname to DNS")
+        problem = f"the hostname of {to} does not resolve ({error.strerror})"
+        return CheckResult("app", problem, "correct the URL, or add the hostname to DNS")
     except PermissionError:
         return CheckResult("app", f"permission denied for {to}", "give this user access to it")
     except OSError:
@@ -356,7 +356,7 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
     return CheckResult("app", text)
 
 
-async def _trust_remedy(to: Address) -> str:
+async def _certificate_fix(to: Address) -> str:
     """Return how to trust the app's certificate, including the pin for the key it presents."""
     key = None
     with suppress(OSError):
@@ -366,7 +366,7 @@ async def _trust_remedy(to: Address) -> str:
             key = key_hash(writer.get_extra_info("ssl_object"))
         writer.transport.abort()
     if key is None:
-        return TRUST_REMEDY
+        return UNTRUSTED_CERTIFICATE_FIX
     return (
         "if the certificate is for the hostname in the URL, name its CA with --upstream-ca; "
         "otherwise, if you are sure that this server is your app, pin its key:\n\n"
@@ -383,7 +383,7 @@ def check_key(args: argparse.Namespace) -> CheckResult:
     return CheckResult("key", f"{args.key}: {key.text}")
 
 
-def demo_of(cluster_id: str) -> join.Demo | None:
+def find_demo_with_cluster(cluster_id: str) -> join.Demo | None:
     """Return the local demo if it has this cluster, or None."""
     with suppress(CommandError):
         demo = join.find()
@@ -391,18 +391,18 @@ def demo_of(cluster_id: str) -> join.Demo | None:
     return None
 
 
-def _tells(gateway: ApiEndpoint) -> bool:
+def _can_list_hosts(gateway: ApiEndpoint) -> bool:
     with suppress(Unreachable):
-        return ask(gateway, "GET", "/api/v3/hosts?limit=1").status == 200
+        return send_api_request(gateway, "GET", "/api/v3/hosts?limit=1").status == 200
     return False
 
 
 def _has_host(gateway: ApiEndpoint, app: str) -> bool:
     """Return whether any of a gateway's first 1,000 hosts is healthy and serves the app."""
     with suppress(Unreachable):
-        answer = ask(gateway, "GET", "/api/v3/hosts?limit=1000")
-        if answer.status == 200:
-            hosts = answer.body["hosts"]
+        response = send_api_request(gateway, "GET", "/api/v3/hosts?limit=1000")
+        if response.status == 200:
+            hosts = response.body["hosts"]
             return any(host["state"] == "healthy" and app in host["apps"] for host in hosts)
     return False
 
@@ -421,10 +421,10 @@ def _without_user(url: str) -> str:
     return url.rpartition("@")[2].rpartition("://")[2]
 
 
-async def _until(condition: Callable[[], bool], seconds: float) -> bool:
+async def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
     """Wait up to `seconds` for a condition, and return whether it became true."""
     deadline = time.monotonic() + seconds
     while True:
         if condition() or time.monotonic() > deadline:
             return condition()
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_INTERVAL)

@@ -8,17 +8,17 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-from smartgw.cli.client import GATEWAY, WHERE, ApiClient, ApiEndpoint, action, ask, connect
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, ApiClient, ApiEndpoint, action, send_api_request, connect
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import abbreviate, complain, listing, print_result
+from smartgw.cli.output import abbreviate, print_error, listing, print_result
 from smartgw.cli.parser import (
     Command,
     address,
     argument,
-    between,
+    int_in_range,
     check_cluster,
     check_host,
-    checked,
+    argument_type,
 )
 from smartgw.cli.suggest import did_you_mean
 from smartgw.commands.host import join
@@ -27,8 +27,8 @@ from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.ownership.clusters import PATH as CLUSTERS
 from smartgw_hosts.protocol.identity import PublicKey
 
-TOKEN_SECONDS = 86_400
-MAX_OWNERS_ASKED = 10
+DEFAULT_TOKEN_TTL = 86_400
+MAX_OWNER_LOOKUPS = 10
 
 
 EXAMPLES = f"""\
@@ -36,7 +36,7 @@ An enrollment allows the host with a given public key to serve certain apps. The
 join tokens and the hosts that used them, but not the entries of enrollment files. Changes apply
 within two seconds. Deleting an enrollment stops the host's traffic and closes its connections.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw keypairs create shop-1.seed     on the host; prints the public key
   smartgw enrollments create shop-1 --key ed25519:... --app shop --app 'shop-*'
@@ -47,7 +47,7 @@ TOKEN_EXAMPLES = f"""\
 A join token lets a new host enroll itself and connect through a tunnel. `create` prints the command
 to run on the host. Deleting a token also removes the hosts that joined with it.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw join-tokens create --app shop
   smartgw join-tokens create --app 'ci-*' --uses 20 --ephemeral
@@ -59,23 +59,23 @@ examples:
 def run(args: argparse.Namespace) -> int:
     api = connect(args, exact=args.host is not None and not args.cluster)
     if args.host is None:
-        wanted = {"cluster": args.cluster} if args.cluster else None
-        found = api.list_all("/api/v3/enrollments", "enrollments", wanted)
-        found["tokens"] = _fetch_tokens(api, args.cluster)
-        print_result(args, found, _tables(found["enrollments"], found["tokens"]))
-        return api.report_absent("enrollments")
-    cluster = args.cluster or _own_cluster(api)
+        params = {"cluster": args.cluster} if args.cluster else None
+        listed = api.list_all("/api/v3/enrollments", "enrollments", params)
+        listed["tokens"] = _fetch_tokens(api, args.cluster)
+        print_result(args, listed, _tables(listed["enrollments"], listed["tokens"]))
+        return api.report_unreachable("enrollments")
+    cluster = args.cluster or _gateway_cluster(api)
     path = f"/api/v3/enrollments/{cluster}/{args.host}"
     if args.action == "delete":
         api.delete(path, name=args.host)
-        said = {"removed": args.host, "cluster": cluster}
+        result = {"removed": args.host, "cluster": cluster}
         text = f"host {args.host} of {cluster} is no longer enrolled"
     else:
-        wanted = {"key": _public(args.key), "apps": args.apps, "expires": args.expires}
-        said = api.put(path, wanted)
-        text = f"host {args.host} of {cluster} may serve {', '.join(said['apps'])}"
-        _doubt(api.responder, cluster, said["apps"])
-    return print_result(args, said, [text])
+        params = {"key": _public_key(args.key), "apps": args.apps, "expires": args.expires}
+        result = api.put(path, params)
+        text = f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"
+        _warn_if_unroutable(api.responder, cluster, result["apps"])
+    return print_result(args, result, [text])
 
 
 def _fetch_tokens(api: ApiClient, cluster: str | None) -> list[Any]:
@@ -88,13 +88,13 @@ def _list_tokens(args: argparse.Namespace) -> int:
     tokens = _fetch_tokens(api, args.cluster)
     hint = "No join tokens. Create one with: smartgw join-tokens create --app APP"
     print_result(args, {"tokens": tokens}, _tables((), tokens) if tokens else [hint])
-    return api.report_absent("join-tokens")
+    return api.report_unreachable("join-tokens")
 
 
 def _token(args: argparse.Namespace) -> int:
     """Make a token and print its join string, or take a token back."""
     api = connect(args, exact=not args.cluster)
-    cluster = args.cluster or _own_cluster(api)
+    cluster = args.cluster or _gateway_cluster(api)
     path = f"/api/v3/enrollment-tokens/{cluster}/"
     if args.action == "delete":
         api.delete(path + args.token_id)
@@ -104,8 +104,8 @@ def _token(args: argparse.Namespace) -> int:
         return print_result(args, {"removed": args.token_id, "cluster": cluster}, [text])
     token_id, secret = f"join-{secrets.token_hex(6)}", secrets.token_bytes(SECRET_BYTES)
     text = token_text(token_id, secret)
-    tomorrow = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + TOKEN_SECONDS))
-    wanted = {
+    tomorrow = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + DEFAULT_TOKEN_TTL))
+    params = {
         "digest": digest_of(text.partition(".")[2]),
         "apps": args.apps,
         "uses": args.uses or 1,
@@ -113,44 +113,44 @@ def _token(args: argparse.Namespace) -> int:
         "prefix": args.prefix or "",
         "ephemeral": args.ephemeral,
     }
-    said = api.put(path + token_id, wanted)
+    result = api.put(path + token_id, params)
     gateway = api.responder
-    url = args.url or said["url"]
+    url = args.url or result["url"]
     if url is None:
-        ask(gateway, "DELETE", path + token_id)
+        send_api_request(gateway, "DELETE", path + token_id)
         raise CommandError(
             f'{gateway.address} does not know how hosts reach cluster "{cluster}". Run this '
             "command against a gateway of that cluster with --endpoint, or pass that gateway's "
             "public HTTPS address with --url."
         )
     if not args.url and is_local_only(url):
-        complain(
+        print_error(
             "smartgw join-tokens",
             f"this join string points to {url}, so it works only on the gateway's own machine. "
             "For other machines, set listen.https and hostnames, or listen.peers and "
             "tunnels.server_names (see docs/tunnels.md).",
         )
-    _doubt(gateway, cluster, args.apps)
+    _warn_if_unroutable(gateway, cluster, args.apps)
     join.register_in_demo(args.dir, gateway, args.apps)
-    pin = None if said["pin"] is None else PublicKey.parse(said["pin"])
-    joining = JoinString(
+    pin = None if result["pin"] is None else PublicKey.parse(result["pin"])
+    join_string = JoinString(
         url=url,
         pin=pin,
         token=text,
         apps=tuple(args.apps),
         prefix=args.prefix or "",
         cluster=cluster,
-        other_pins=tuple(map(PublicKey.parse, said.get("other_pins", ()))),
+        other_pins=tuple(map(PublicKey.parse, result.get("other_pins", ()))),
     )
     lines = [
         # Break the line explicitly. Automatic wrapping would split the command when it is pasted.
         "smartgw host --to http://127.0.0.1:3000 \\",
-        f"--join={joining.encode()}",
+        f"--join={join_string.encode()}",
         "",
         "Run this on the host, with the address of its app. It is shown only once.",
-        f"It expires at {said['expires']}.",
+        f"It expires at {result['expires']}.",
     ]
-    return print_result(args, {**said, "join": joining.encode()}, lines)
+    return print_result(args, {**result, "join": join_string.encode()}, lines)
 
 
 def is_local_only(url: str) -> bool:
@@ -159,7 +159,7 @@ def is_local_only(url: str) -> bool:
     return parts.scheme == "http" or parts.hostname in ("0.0.0.0", "::")
 
 
-def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
+def _warn_if_unroutable(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
     """Warn if a host might not receive any requests.
 
     This is not an error, because the cluster may be added later or the host may be a fallback for
@@ -167,14 +167,14 @@ def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
     """
     with suppress(CommandError):  # no cluster directory means a single cluster
         directory = ApiClient(gateway).get(CLUSTERS)
-        ids = [each["id"] for each in directory["clusters"]]
+        ids = [item["id"] for item in directory["clusters"]]
         if cluster not in ids:
-            meant = did_you_mean(cluster, ids)
-            complain("smartgw", f"the directory has no cluster {cluster}{meant}")
+            hint = did_you_mean(cluster, ids)
+            print_error("smartgw", f"the directory has no cluster {cluster}{hint}")
         elif directory["affinity"]:
-            for app in [app for app in apps if "*" not in app][:MAX_OWNERS_ASKED]:
+            for app in [app for app in apps if "*" not in app][:MAX_OWNER_LOOKUPS]:
                 if (owner := ApiClient(gateway).owner_of(app)) not in (None, cluster):
-                    complain(
+                    print_error(
                         "smartgw",
                         (
                             f"{owner} owns {app}, so a host in {cluster} is only a fallback for "
@@ -183,7 +183,7 @@ def _doubt(gateway: ApiEndpoint, cluster: str, apps: Sequence[str]) -> None:
                     )
 
 
-def _own_cluster(api: ApiClient) -> str:
+def _gateway_cluster(api: ApiClient) -> str:
     status = api.get("/api/v3/status")
     return str(status["gateway"]["cluster"])
 
@@ -221,19 +221,19 @@ def _tables(
 def _table(enrollments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
-            each["host_id"],
-            each["cluster"],
-            abbreviate(each["apps"], 4),
-            each["key_id"],
-            each["expires"] or "never",
+            item["host_id"],
+            item["cluster"],
+            abbreviate(item["apps"], 4),
+            item["key_id"],
+            item["expires"] or "never",
         )
-        for each in enrollments
+        for item in enrollments
     ]
-    nothing = "no host is enrolled by the API; smartgw enrollments create HOST --key KEY --app APP"
-    return listing(("HOST", "CLUSTER", "APPS", "KEY ID", "EXPIRES"), rows, nothing)
+    empty_message = "no host is enrolled by the API; smartgw enrollments create HOST --key KEY --app APP"
+    return listing(("HOST", "CLUSTER", "APPS", "KEY ID", "EXPIRES"), rows, empty_message)
 
 
-def _public(key: str) -> str:
+def _public_key(key: str) -> str:
     """Return the public key of a key file. A literal key is passed through for the API to check."""
     if key.startswith("ed25519:"):
         return key
@@ -245,7 +245,7 @@ def _public(key: str) -> str:
         ) from None
 
 
-_HOST = argument("host", metavar="HOST", type=checked(check_host), help="host ID")
+_HOST = argument("host", metavar="HOST", type=argument_type(check_host), help="host ID")
 _APPS = argument(
     "--app",
     metavar="APP",
@@ -257,16 +257,16 @@ _APPS = argument(
 _CLUSTER = argument(
     "--cluster",
     metavar="ID",
-    type=checked(check_cluster),
+    type=argument_type(check_cluster),
     help="the host's cluster (default: the gateway's cluster)",
 )
 _CLUSTER_FILTER = argument(
-    "--cluster", metavar="ID", type=checked(check_cluster), help="filter by cluster"
+    "--cluster", metavar="ID", type=argument_type(check_cluster), help="filter by cluster"
 )
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     defaults={"host": None},
     actions={
@@ -294,7 +294,7 @@ COMMAND = Command(
 
 JOIN_TOKENS = Command(
     epilog=TOKEN_EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=_token,
     actions={
         "list": action(
@@ -306,7 +306,7 @@ JOIN_TOKENS = Command(
             argument(
                 "--uses",
                 metavar="N",
-                type=between(1, MAX_USES),
+                type=int_in_range(1, MAX_USES),
                 help="number of hosts that can join with the token (default: 1)",
             ),
             argument(
@@ -323,14 +323,14 @@ JOIN_TOKENS = Command(
             argument(
                 "--url",
                 metavar="URL",
-                type=checked(lambda text: str(address(text))),
+                type=argument_type(lambda text: str(address(text))),
                 help="gateway URL for hosts to connect to (default: from the gateway's settings)",
             ),
             _CLUSTER,
         ),
         "delete": action(
             "delete a join token and the hosts that joined with it",
-            argument("token_id", metavar="ID", type=checked(check_host), help="token ID"),
+            argument("token_id", metavar="ID", type=argument_type(check_host), help="token ID"),
             _CLUSTER,
         ),
     },

@@ -18,10 +18,10 @@ from typing import Any
 from urllib.parse import urlencode
 
 from smartgw.base.reserved_names import default_label
-from smartgw.cli.client import DEMO_FOLDER, ApiClient, ApiEndpoint, Unreachable, ask, done, segment
-from smartgw.cli.credentials import MAX_DEMO, read_own
+from smartgw.cli.client import DEMO_FOLDER, ApiClient, ApiEndpoint, Unreachable, send_api_request, response_body, segment
+from smartgw.cli.credentials import MAX_DEMO_FILE_BYTES, read_trusted_file
 from smartgw.cli.errors import CommandError
-from smartgw.features.apps.cli.options import MEMBERS
+from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.ids import check_id
 
@@ -29,9 +29,9 @@ STARTED_AS = "RUN_STARTED_AS"
 """The environment variable in which `./run` records how it was invoked. It locates the demo
 directory and is the prefix of suggested commands.
 """
-LIMIT = 6_000
+DEFAULT_RATE_LIMIT = 6_000
 """Requests per caller per minute. One page from a development server can load hundreds of files."""
-MOST_NAMES = 100
+MAX_NAME_CANDIDATES = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,15 +54,15 @@ class Demo:
 
     def cluster(self, cluster_id: str | None) -> DemoCluster | None:
         """Return the cluster with this id, or None."""
-        return next((one for one in self.clusters if one.cluster_id == cluster_id), None)
+        return next((entry for entry in self.clusters if entry.cluster_id == cluster_id), None)
 
-    def bus(self, cluster: DemoCluster) -> list[str]:
+    def nats_urls(self, cluster: DemoCluster) -> list[str]:
         """Return the URLs of all NATS servers, starting with the cluster's own server."""
-        others = (one for one in self.clusters if one is not cluster)
-        return [f"nats://{one.nats}" for one in (cluster, *others)]
+        others = (entry for entry in self.clusters if entry is not cluster)
+        return [f"nats://{entry.nats}" for entry in (cluster, *others)]
 
 
-def find(named: Path | None = None) -> Demo | None:
+def find(directory: Path | None = None) -> Demo | None:
     """Find the demo in `directory`, or else in `.demo` here or next to `./run`.
 
     Returns:
@@ -74,45 +74,45 @@ def find(named: Path | None = None) -> Demo | None:
     run = os.environ.get(STARTED_AS)
     folders = (
         [DEMO_FOLDER, *([Path(run).parent / DEMO_FOLDER] if run else [])]
-        if named is None
-        else [named]
+        if directory is None
+        else [directory]
     )
     for folder in folders:
         path = folder / "demo.json"
         try:
-            return _demo(folder, read_own(path, MAX_DEMO))
+            return _parse_demo(folder, read_trusted_file(path, MAX_DEMO_FILE_BYTES))
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
             raise CommandError(f"{path}: cannot read the file ({error.strerror})") from None
         except (ValueError, LookupError, TypeError) as error:
             raise CommandError(f"{path}: not a valid demo description ({error})") from None
-    if named is not None:
+    if directory is not None:
         raise CommandError(
-            f"{named}: no demo is running in this directory; start a demo, or check --dir"
+            f"{directory}: no demo is running in this directory; start a demo, or check --dir"
         )
     return None
 
 
-def _demo(folder: Path, text: bytes) -> Demo:
+def _parse_demo(folder: Path, text: bytes) -> Demo:
     """Parse a demo.json. Raises ValueError, LookupError or TypeError."""
-    facts = json.loads(text)
-    token = str(facts["tokens"]["service"])
+    document = json.loads(text)
+    token = str(document["tokens"]["service"])
     clusters = tuple(
         DemoCluster(
-            check_id("cluster id", one["id"]),
-            _on_loopback(one["http"]),
-            _on_loopback(one["nats"]),
-            ApiEndpoint(_on_loopback(one["internal"]), token),
+            check_id("cluster id", entry["id"]),
+            _require_loopback(entry["http"]),
+            _require_loopback(entry["nats"]),
+            ApiEndpoint(_require_loopback(entry["internal"]), token),
         )
-        for one in facts["clusters"]
+        for entry in document["clusters"]
     )
     if not clusters:
         raise ValueError("no clusters are listed")
-    return Demo(folder, clusters, frozenset(str(app["app_id"]) for app in facts["apps"]))
+    return Demo(folder, clusters, frozenset(str(app["app_id"]) for app in document["apps"]))
 
 
-def _on_loopback(address: str) -> str:
+def _require_loopback(address: str) -> str:
     host, _, port = address.rpartition(":")
     if not port.isdigit() or not ipaddress.ip_address(host.strip("[]")).is_loopback:
         raise ValueError(f"{address[:80]!a} is not a loopback address")
@@ -122,7 +122,7 @@ def _on_loopback(address: str) -> str:
 # ---- names ----
 
 
-def label_of(text: str) -> str:
+def to_label(text: str) -> str:
     """Convert text, such as a directory name, to a hostname label, which may be empty.
 
     The label is limited to 50 characters to leave room for a numeric suffix.
@@ -133,18 +133,18 @@ def label_of(text: str) -> str:
 
 def _numbered(name: str, separator: str, first: str) -> Iterator[str]:
     yield first
-    for number in range(2, MOST_NAMES):
+    for number in range(2, MAX_NAME_CANDIDATES):
         yield f"{name}{separator}{number}"
 
 
-class _Claims:
+class _HostIdLocks:
     """File locks for the host IDs in use by running `smartgw host` processes."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "hosts"
         self._held: list[int] = []
 
-    def take(self, host_id: str) -> bool:
+    def acquire(self, host_id: str) -> bool:
         """Lock an ID until this process exits. Return False if another process holds the lock."""
         path = self.folder / f"{host_id}.lock"
         try:
@@ -165,7 +165,7 @@ class _Claims:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class DemoHost:
     """A host that is ready to join a demo.
 
     Attributes:
@@ -187,13 +187,13 @@ class Member:
         if self.hostname is None:
             return []
         return [
-            f"http://{self.hostname}:{one.http.rpartition(':')[2]}/" for one in self.demo.clusters
+            f"http://{self.hostname}:{entry.http.rpartition(':')[2]}/" for entry in self.demo.clusters
         ]
 
     def is_served(self, address: str) -> bool:
         """Return whether the host is healthy at this address and all gateways serve the app."""
         try:
-            host = ask(self.cluster.gateway, "GET", f"/api/v3/hosts/{self.host_id}")
+            host = send_api_request(self.cluster.gateway, "GET", f"/api/v3/hosts/{self.host_id}")
         except Unreachable:
             return False
         if host.status != 200 or (host.body["state"], host.body["address"]) != ("healthy", address):
@@ -205,23 +205,23 @@ class Member:
     def is_internal(self) -> bool:
         """Return whether the app is internal, as it is when it serves a deployment."""
         try:
-            app = ask(self.cluster.gateway, "GET", f"/api/v3/apps/{segment(self.apps[0])}")
+            app = send_api_request(self.cluster.gateway, "GET", f"/api/v3/apps/{segment(self.apps[0])}")
         except Unreachable:
             return False
         return app.status == 200 and bool(app.body.get("internal"))
 
     def _serves(self, cluster: DemoCluster, address: str) -> bool:
-        asked = urlencode({"host": self.hostname, "method": "GET"})
+        query = urlencode({"host": self.hostname, "method": "GET"})
         try:
-            answer = ask(cluster.gateway, "GET", f"/api/v3/explain?{asked}")
+            response = send_api_request(cluster.gateway, "GET", f"/api/v3/explain?{query}")
         except Unreachable:
             return True  # a stopped demo gateway must not block joining the others
-        if answer.status != 200 or answer.body["outcome"] not in ("served", "forwarded"):
+        if response.status != 200 or response.body["outcome"] not in ("served", "forwarded"):
             return False
         if cluster is not self.cluster:
             return True
         # The gateway lists the host slightly before it starts routing to it.
-        hosts = [host for attempt in answer.body["attempts"] for host in attempt["hosts"]]
+        hosts = [host for attempt in response.body["attempts"] for host in attempt["hosts"]]
         return any(host["address"] == address for host in hosts)
 
 
@@ -232,7 +232,7 @@ def join(
     cluster_id: str | None,
     host_id: str | None,
     key: Path | None,
-) -> Member:
+) -> DemoHost:
     """Register the apps and enroll the host, so that it is ready to announce itself.
 
     Arguments that are None are filled in automatically.
@@ -254,55 +254,55 @@ def _join(
     cluster_id: str | None,
     host_id: str | None,
     key: Path | None,
-) -> Member:
-    api = ApiClient(*(one.gateway for one in demo.clusters))
+) -> DemoHost:
+    api = ApiClient(*(entry.gateway for entry in demo.clusters))
     api.request("GET", "/healthz")
     gateway = api.responder
-    claims = _Claims(demo.folder)
+    locks = _HostIdLocks(demo.folder)
     if apps:
         registered = [_register(gateway, demo, app) for app in apps]
-        stem = label_of(apps[0]) or "app"
-        free = _numbered(stem, "_", f"{stem}_1")
-        own_id = host_id or next(filter(claims.take, free), None)
+        stem = to_label(apps[0]) or "app"
+        candidates = _numbered(stem, "_", f"{stem}_1")
+        chosen_id = host_id or next(filter(locks.acquire, candidates), None)
     else:
-        name, registered = _named_after_folder(gateway, demo, claims)
-        apps, own_id = [name], host_id or f"{name}_1"
-    if own_id is None:
-        raise CommandError(f"{MOST_NAMES - 1} hosts are already running for {apps[0]}")
+        name, registered = _register_by_folder_name(gateway, demo, locks)
+        apps, chosen_id = [name], host_id or f"{name}_1"
+    if chosen_id is None:
+        raise CommandError(f"{MAX_NAME_CANDIDATES - 1} hosts are already running for {apps[0]}")
     owners = {app: ApiClient(gateway).owner_of(app) for app in apps}
-    cluster, notes = _home(demo, cluster_id, owners)
-    path = key or claims.folder / f"{own_id}.seed"
+    cluster, notes = _choose_cluster(demo, cluster_id, owners)
+    path = key or locks.folder / f"{chosen_id}.seed"
     if key is None:
-        _make_key(path)
-    _enroll(gateway, cluster, own_id, path, apps)
+        _ensure_key(path)
+    _enroll(gateway, cluster, chosen_id, path, apps)
     state, served = registered[0]["state"], registered[0]["served"]
     if state != "active":
         notes.append(f"{apps[0]} is {state} and gets no requests: smartgw apps resume {apps[0]}")
-    return Member(
+    return DemoHost(
         demo=demo,
         cluster=cluster,
         apps=tuple(apps),
-        host_id=own_id,
+        host_id=chosen_id,
         key=path,
         hostname=served[0] if served else None,
         notes=tuple(notes),
     )
 
 
-def _named_after_folder(
-    gateway: ApiEndpoint, demo: Demo, claims: _Claims
+def _register_by_folder_name(
+    gateway: ApiEndpoint, demo: Demo, locks: _HostIdLocks
 ) -> tuple[str, list[Mapping[str, Any]]]:
     """Register the app under the current directory's name, adding a number if it is taken."""
-    stem = label_of(Path.cwd().name) or "app"
+    stem = to_label(Path.cwd().name) or "app"
     for name in _numbered(stem, "-", stem):
-        if name in demo.apps or not claims.take(f"{name}_1"):
+        if name in demo.apps or not locks.acquire(f"{name}_1"):
             continue
         try:
             return name, [_register(gateway, demo, name)]
         except _NameTaken:
             continue
     raise CommandError(
-        f"{stem} and its {MOST_NAMES - 2} numbered variants are taken; choose a name with --app"
+        f"{stem} and its {MAX_NAME_CANDIDATES - 2} numbered variants are taken; choose a name with --app"
     )
 
 
@@ -316,27 +316,27 @@ def _register(gateway: ApiEndpoint, demo: Demo, app_id: str) -> Mapping[str, Any
     Raises CommandError, Unreachable.
     """
     path = f"/api/v3/apps/{segment(app_id)}"
-    label = None if default_label(app_id) else label_of(app_id) or "app"
-    wanted: dict[str, Any] = {"label": label, "limit": LIMIT}
-    answer = ApiClient(gateway).create(path, wanted)
-    if answer.status == 412:
-        answer = ask(gateway, "GET", path)
-        app = done(answer)
+    label = None if default_label(app_id) else to_label(app_id) or "app"
+    body: dict[str, Any] = {"label": label, "limit": DEFAULT_RATE_LIMIT}
+    response = ApiClient(gateway).create(path, body)
+    if response.status == 412:
+        response = send_api_request(gateway, "GET", path)
+        app = response_body(response)
         if app["limit"] is not None or app_id in demo.apps:
-            return _object(app)
-        wanted = {name: app[name] for name in MEMBERS} | {"limit": LIMIT}
-        answer = ask(
+            return _require_object(app)
+        body = {name: app[name] for name in WRITABLE_FIELDS} | {"limit": DEFAULT_RATE_LIMIT}
+        response = send_api_request(
             endpoint=gateway,
             method="PUT",
             path=path,
-            body=wanted,
-            fields={"If-Match": str(answer.etag)},
+            body=body,
+            headers={"If-Match": str(response.etag)},
         )
-    if answer.detail("reason") == "name_taken":
+    if response.detail("reason") == "name_taken":
         raise _NameTaken(
-            f"cannot name the app {app_id}: {answer.error}; choose another name with --app"
+            f"cannot name the app {app_id}: {response.error}; choose another name with --app"
         )
-    return _object(done(answer, (200, 201)))
+    return _require_object(response_body(response, (200, 201)))
 
 
 def register_in_demo(folder: Path | None, gateway: ApiEndpoint, apps: Sequence[str]) -> None:
@@ -346,14 +346,14 @@ def register_in_demo(folder: Path | None, gateway: ApiEndpoint, apps: Sequence[s
     """
     with suppress(CommandError):
         demo = find(folder)
-        if demo is None or all(one.gateway.address != gateway.address for one in demo.clusters):
+        if demo is None or all(entry.gateway.address != gateway.address for entry in demo.clusters):
             return
         for app_id in apps:
             if "*" not in app_id:
                 _register(gateway, demo, app_id)
 
 
-def _object(value: Any) -> Mapping[str, Any]:
+def _require_object(value: Any) -> Mapping[str, Any]:
     if not isinstance(value, dict):
         raise CommandError(
             "the gateway's response is not a JSON object; check that the demo runs this version "
@@ -362,27 +362,27 @@ def _object(value: Any) -> Mapping[str, Any]:
     return value
 
 
-def _home(
+def _choose_cluster(
     demo: Demo, cluster_id: str | None, owners: Mapping[str, str | None]
 ) -> tuple[DemoCluster, list[str]]:
     """Return the cluster to join, and notes for the user."""
-    named = demo.cluster(cluster_id)
-    if named is not None:
-        return named, [
+    requested = demo.cluster(cluster_id)
+    if requested is not None:
+        return requested, [
             f"{owner} owns {app}, so writes go there and not to {cluster_id}: omit --cluster"
             for app, owner in owners.items()
             if owner not in (None, cluster_id)
         ]
-    found = {owner for owner in owners.values() if owner is not None}
-    if len(found) > 1:
-        told = ", ".join(f"{app} ({owner})" for app, owner in owners.items())
+    distinct_owners = {owner for owner in owners.values() if owner is not None}
+    if len(distinct_owners) > 1:
+        summary = ", ".join(f"{app} ({owner})" for app, owner in owners.items())
         raise CommandError(
-            f"the apps have different owners: {told}; run a separate `smartgw host` for each"
+            f"the apps have different owners: {summary}; run a separate `smartgw host` for each"
         )
-    return demo.cluster(next(iter(found), None)) or demo.clusters[0], []
+    return demo.cluster(next(iter(distinct_owners), None)) or demo.clusters[0], []
 
 
-def _make_key(path: Path) -> None:
+def _ensure_key(path: Path) -> None:
     """Generate the key file if it is missing or incomplete."""
     try:
         keyfile.load(path)
@@ -399,5 +399,5 @@ def _enroll(
         key = keyfile.load(path).public_key.text
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
-    where = f"/api/v3/enrollments/{cluster.cluster_id}/{host_id}"
-    ApiClient(gateway).put(where, {"key": key, "apps": list(apps)})
+    enrollment_path = f"/api/v3/enrollments/{cluster.cluster_id}/{host_id}"
+    ApiClient(gateway).put(enrollment_path, {"key": key, "apps": list(apps)})

@@ -17,19 +17,19 @@ from typing import TypeVar
 
 from smartgw.cli.client import DEMO_FOLDER
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import Command, address, argument, checked
-from smartgw.cli.process import cancel_on_signal, log_to_stderr, open_many_files
+from smartgw.cli.parser import Command, address, argument, argument_type
+from smartgw.cli.process import cancel_on_signal, log_to_stderr, raise_open_file_limit
 from smartgw.commands.host import join, tunnel
-from smartgw.commands.host.check import check, demo_of
+from smartgw.commands.host.check import check, find_demo_with_cluster
 from smartgw.features.hosts.tokens import read_join
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.connection import BusAddress
+from smartgw_hosts.bus.connection import NatsAddress
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
-from smartgw_hosts.protocol.messages import TEXT_BYTES, WEIGHTS
-from smartgw_hosts.sidecar.deployments import ANY, read_server
+from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
+from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT, read_server
 from smartgw_hosts.sidecar.options import (
     AppAddress,
     read_app_address,
@@ -37,7 +37,7 @@ from smartgw_hosts.sidecar.options import (
     read_host_header,
     read_pinned_key,
 )
-from smartgw_hosts.sidecar.provider import FieldFile, Provider, read_field
+from smartgw_hosts.sidecar.provider import HeaderFile, Provider, parse_header_file
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, check_shutdown_timeout
 
@@ -91,32 +91,32 @@ last start.
 """
 
 _log = logging.getLogger("smartgw.host")
-_MANY = ("app", "nats", "gateway", "tunnel", "pin", "deployment", "header-file", "upstream-key")
-_NEEDED = ("app", "to", "cluster", "id", "key")
-_BUS = "nats://127.0.0.1:4222"
-_LISTEN = "0.0.0.0:9000"
-_LOOK_SECONDS = 0.2
+_REPEATABLE_OPTIONS = ("app", "nats", "gateway", "tunnel", "pin", "deployment", "header-file", "upstream-key")
+_REQUIRED_OPTIONS = ("app", "to", "cluster", "id", "key")
+_DEFAULT_NATS_URL = "nats://127.0.0.1:4222"
+_DEFAULT_LISTEN = "0.0.0.0:9000"
+_POLL_INTERVAL = 0.2
 
 
 def run(args: argparse.Namespace) -> int:
     args.socket = None
-    _complete_from_environment(args)
+    _fill_from_environment(args)
     if args.deployment and (args.raw or args.http2):
         args.usage_error(
             "--deployment cannot be used with --raw or --http2, because those modes do not parse "
             "requests"
         )
     args.provider = _provider(args)
-    dials = bool(args.tunnel or args.join)
-    member = None if dials else _complete(args)
-    if dials:
-        tunnel.complete(args)
+    uses_tunnel = bool(args.tunnel or args.join)
+    demo_host = None if uses_tunnel else _fill_missing_options(args)
+    if uses_tunnel:
+        tunnel.fill_missing_options(args)
     log_to_stderr("error" if args.check else "info", as_json=args.json)
-    open_many_files()
-    if dials:
+    raise_open_file_limit()
+    if uses_tunnel:
         return tunnel.run(args)
     with args.socket or nullcontext():
-        return _run(args, member)
+        return _run(args, demo_host)
 
 
 def _provider(args: argparse.Namespace) -> Provider | None:
@@ -127,7 +127,7 @@ def _provider(args: argparse.Namespace) -> Provider | None:
     try:
         provider = Provider(
             args.to,
-            [FieldFile(*field) for field in args.header_file or ()],
+            [HeaderFile(*field) for field in args.header_file or ()],
             host_header=args.host_header,
             pinned_keys=args.upstream_key or (),
             ca_file=args.upstream_ca,
@@ -156,10 +156,10 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
             "an https app": args.to.scheme == "https",
             "a base path": args.to.base_path,
         }
-        for name, given in unsupported.items():
-            if given:
+        for name, is_set in unsupported.items():
+            if is_set:
                 args.usage_error(f"{name} cannot be used with --{'http2' if args.http2 else 'raw'}")
-    urls = [url.replace(ANY, "x") for _, url in args.deployment or ()]
+    urls = [url.replace(ANY_DEPLOYMENT, "x") for _, url in args.deployment or ()]
     servers = [args.to, *map(read_app_address, urls)]
     https = any(server.scheme == "https" for server in servers)
     if args.upstream_key and args.upstream_ca:
@@ -167,25 +167,25 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
     if (args.upstream_key or args.upstream_ca) and not https:
         args.usage_error("--upstream-key and --upstream-ca need an app with an https URL")
     # A template counts twice, because its hostname may differ from one deployment to the next.
-    servers += [read_app_address(url.replace(ANY, "y")) for _, url in args.deployment or ()]
-    if args.header_file and https and len({(one.scheme, one.host) for one in servers}) > 1:
+    servers += [read_app_address(url.replace(ANY_DEPLOYMENT, "y")) for _, url in args.deployment or ()]
+    if args.header_file and https and len({(item.scheme, item.host) for item in servers}) > 1:
         args.usage_error(
             "--header-file applies to every --deployment server, so one provider's key would reach "
             "another server: run a separate host for each provider"
         )
 
 
-def _run(args: argparse.Namespace, member: join.Member | None) -> int:
+def _run(args: argparse.Namespace, demo_host: join.DemoHost | None) -> int:
     if args.check:
-        return asyncio.run(check(args, lambda: _parts(args), member))
+        return asyncio.run(check(args, lambda: _create_host(args), demo_host))
     try:
-        agent, sidecar = _parts(args)
+        agent, sidecar = _create_host(args)
     except OSError as error:
         raise CommandError(f"{error.filename}: cannot read the file ({error.strerror})") from None
     except (ValueError, keyfile.KeyFileError) as error:
         raise CommandError(str(error)) from None
     try:
-        asyncio.run(_serve(sidecar, agent, args, member))
+        asyncio.run(_serve(sidecar, agent, args, demo_host))
     except OSError as error:
         reason = error.strerror or str(error)
         raise CommandError(f"cannot listen on {args.listen.authority}: {reason}") from None
@@ -193,7 +193,7 @@ def _run(args: argparse.Namespace, member: join.Member | None) -> int:
 
 
 async def _serve(
-    sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace, member: join.Member | None
+    sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace, demo_host: join.DemoHost | None
 ) -> None:
     """Listen and announce the host. On shutdown, withdraw it and drain in-flight requests.
 
@@ -201,20 +201,20 @@ async def _serve(
         OSError: The sidecar could not start.
     """
     cancel_on_signal()
-    if member is not None:
+    if demo_host is not None:
         # Many apps accept the demo's .localhost names, so no request would reveal the problem.
         sidecar.pool.suspect_host_header()
     with suppress(asyncio.CancelledError):
         async with sidecar:
-            if member is not None:
+            if demo_host is not None:
                 await _wait_for_app(sidecar)
             async with agent:
                 apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
                 text = "host for %s: listening on %s, forwarding to %s, announced as %s"
                 _log.info(text, apps, args.listen.authority, args.to, agent.description.address)
                 try:
-                    if member is not None:
-                        await _tell_url(member, args.announce, as_json=args.json)
+                    if demo_host is not None:
+                        await _print_url_when_served(demo_host, args.announce, as_json=args.json)
                     await asyncio.Event().wait()
                 finally:
                     _log.info("shutting down: waiting for in-flight requests to finish")
@@ -223,45 +223,45 @@ async def _serve(
 async def _wait_for_app(sidecar: Sidecar) -> None:
     """Wait until the app is up. In the meantime, the sidecar logs why it is unavailable."""
     while True:
-        if sidecar.pool.seen.is_set() and sidecar.pool.ready:
+        if sidecar.pool.first_result.is_set() and sidecar.pool.ready:
             return
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_INTERVAL)
 
 
-async def _tell_url(member: join.Member, address: str, *, as_json: bool) -> None:
+async def _print_url_when_served(demo_host: join.DemoHost, address: str, *, as_json: bool) -> None:
     """Print the app's URL as soon as it is served."""
-    for note in member.notes:
+    for note in demo_host.notes:
         _log.warning("%s", note)
     while True:
-        if await asyncio.to_thread(member.is_served, address):
+        if await asyncio.to_thread(demo_host.is_served, address):
             break
-        await asyncio.sleep(_LOOK_SECONDS)
-    app = ascii(member.apps[0])[1:-1]
-    facts = {"app_id": member.apps[0], "host_id": member.host_id, "urls": member.urls}
-    if not member.urls:
-        remedy = f"smartgw apps set {app} --label NAME"
+        await asyncio.sleep(_POLL_INTERVAL)
+    app = ascii(demo_host.apps[0])[1:-1]
+    result = {"app_id": demo_host.apps[0], "host_id": demo_host.host_id, "urls": demo_host.urls}
+    if not demo_host.urls:
+        fix = f"smartgw apps set {app} --label NAME"
         _log.warning(
-            "%s has no hostname; to assign one, run: %s", app, remedy, extra={"copy": remedy}
+            "%s has no hostname; to assign one, run: %s", app, fix, extra={"copy": fix}
         )
         return
-    if await asyncio.to_thread(member.is_internal):
+    if await asyncio.to_thread(demo_host.is_internal):
         text = "%s is ready. It is internal, so catalogs reach it but %s returns 404"
-        _log.info(text, app, member.urls[0])
-        facts["urls"] = []
+        _log.info(text, app, demo_host.urls[0])
+        result["urls"] = []
         if not as_json:
             return
     with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
-        print(json.dumps(facts) if as_json else member.urls[0], flush=True)
+        print(json.dumps(result) if as_json else demo_host.urls[0], flush=True)
 
 
-def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
+def _create_host(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
     """Create the agent and the sidecar.
 
     Raises:
         OSError: A file cannot be read.
         ValueError: A file is invalid.
     """
-    agent = _agent(args)
+    agent = _create_agent(args)
     listen: Address = args.listen
 
     def report(up: bool) -> None:
@@ -282,7 +282,7 @@ def _parts(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
     return agent, sidecar
 
 
-def _agent(args: argparse.Namespace) -> HostAgent:
+def _create_agent(args: argparse.Namespace) -> HostAgent:
     """Create the agent. Raises OSError for an unreadable file and ValueError for an
     invalid file.
     """
@@ -293,115 +293,115 @@ def _agent(args: argparse.Namespace) -> HostAgent:
         identity=keyfile.load(key),
         address=args.announce,
         apps=args.app,
-        bus_servers=args.nats,
+        nats_servers=args.nats,
         nkey_seed=args.nats_nkey.read_text() if args.nats_nkey else None,
-        tls=tls_by(args.nats_ca) if args.nats_ca else None,
+        tls=tls_context_for(args.nats_ca) if args.nats_ca else None,
         weight=args.weight,
         region=args.region,
         version=args.app_version,
         http2=args.http2,
         boot_file=key.with_name(f"{key.name}.boot"),
         gateways=() if args.raw or args.http2 else args.gateway or (),
-        gateway_tls=tls_by(args.gateway_ca) if args.gateway_ca else None,
+        gateway_tls=tls_context_for(args.gateway_ca) if args.gateway_ca else None,
     )
 
 
-def tls_by(ca: Path) -> ssl.SSLContext:
+def tls_context_for(ca: Path) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=ca)
     except ssl.SSLError:
         raise ValueError(f"{ca}: contains no PEM certificates") from None
 
 
-def _complete(args: argparse.Namespace) -> join.Member | None:
+def _fill_missing_options(args: argparse.Namespace) -> join.DemoHost | None:
     """Fill in missing options from a demo or the defaults, exiting on usage errors.
 
     Returns:
         The demo host, or None when joining a real cluster.
     """
-    missing = [f"--{name} (or {_variable(name)})" for name in _NEEDED if not getattr(args, name)]
-    demo = _demo(args) if args.to and (missing or args.demo) else None
+    missing = [f"--{name} (or {_env_name(name)})" for name in _REQUIRED_OPTIONS if not getattr(args, name)]
+    demo = _find_demo(args) if args.to and (missing or args.demo) else None
     if missing and demo is None:
-        needed = f"missing required options: {', '.join(missing)}"
+        message = f"missing required options: {', '.join(missing)}"
         if args.to and args.cluster is None:
-            needed = (
+            message = (
                 "no demo is running here (--dir names its folder). To join a real gateway, add "
                 "--join with the string from `smartgw join-tokens create --app APP`, or pass "
                 f"{', '.join(missing)}"
             )
         elif args.to and (other := join.find()):
-            ids = ", ".join(one.cluster_id for one in other.clusters)
-            needed += f"; or choose one of the demo's clusters: {ids}"
-        args.usage_error(needed)
-    member = None if demo is None else _join(args, demo)
-    if member is None:
-        args.nats = args.nats or _bus_of(args.cluster)
-        args.listen = args.listen or _listener(_LISTEN)
-    _complete_addresses(args)
-    return member
+            ids = ", ".join(item.cluster_id for item in other.clusters)
+            message += f"; or choose one of the demo's clusters: {ids}"
+        args.usage_error(message)
+    demo_host = None if demo is None else _join(args, demo)
+    if demo_host is None:
+        args.nats = args.nats or _default_nats_urls(args.cluster)
+        args.listen = args.listen or _listener(_DEFAULT_LISTEN)
+    _fill_addresses(args)
+    return demo_host
 
 
-def _complete_from_environment(args: argparse.Namespace) -> None:
+def _fill_from_environment(args: argparse.Namespace) -> None:
     """Fill in missing options from SMARTGW_HOST_* variables and the defaults."""
     if args.url and args.to not in (None, args.url):
         args.usage_error(f"{args.url} and --to {args.to} conflict; pass only one app address")
     args.to = args.url or args.to
-    for name, _, read, default, _ in _OPTIONS:
+    for name, _, parse, default, _ in _OPTIONS:
         attribute = name.replace("-", "_")
-        text = os.environ.get(_variable(name)) or default
+        text = os.environ.get(_env_name(name)) or default
         if getattr(args, attribute) is not None or text is None:
             continue
         try:
-            many = name in _MANY
-            value = [read(part.strip()) for part in text.split(",")] if many else read(text)
+            repeatable = name in _REPEATABLE_OPTIONS
+            value = [parse(part.strip()) for part in text.split(",")] if repeatable else parse(text)
             setattr(args, attribute, value)
         except argparse.ArgumentTypeError as error:
-            args.usage_error(f"{_variable(name)}: {error}")
+            args.usage_error(f"{_env_name(name)}: {error}")
     for name, _ in _SWITCHES:
-        if os.environ.get(_variable(name), "").lower() in ("1", "true", "yes", "on"):
+        if os.environ.get(_env_name(name), "").lower() in ("1", "true", "yes", "on"):
             setattr(args, name, True)
 
 
-def _demo(args: argparse.Namespace) -> join.Demo | None:
+def _find_demo(args: argparse.Namespace) -> join.Demo | None:
     """Return the demo to join, or None."""
-    found = join.find(args.demo)
-    if found is None or args.cluster is None or found.cluster(args.cluster) is not None:
-        return found
+    demo = join.find(args.demo)
+    if demo is None or args.cluster is None or demo.cluster(args.cluster) is not None:
+        return demo
     if args.demo is not None:
-        ids = ", ".join(one.cluster_id for one in found.clusters)
+        ids = ", ".join(item.cluster_id for item in demo.clusters)
         raise CommandError(
             f"the demo in {args.demo} has no cluster {args.cluster}; its clusters are {ids}"
         )
     return None
 
 
-def _join(args: argparse.Namespace, demo: join.Demo) -> join.Member:
-    member = join.join(demo, apps=args.app, cluster_id=args.cluster, host_id=args.id, key=args.key)
-    args.app = list(member.apps)
-    args.cluster = member.cluster.cluster_id
-    args.id = member.host_id
-    args.key = member.key
-    args.nats = args.nats or demo.bus(member.cluster)
-    args.gateway = args.gateway or [f"http://{member.cluster.gateway.address}"]
+def _join(args: argparse.Namespace, demo: join.Demo) -> join.DemoHost:
+    demo_host = join.join(demo, apps=args.app, cluster_id=args.cluster, host_id=args.id, key=args.key)
+    args.app = list(demo_host.apps)
+    args.cluster = demo_host.cluster.cluster_id
+    args.id = demo_host.host_id
+    args.key = demo_host.key
+    args.nats = args.nats or demo.nats_urls(demo_host.cluster)
+    args.gateway = args.gateway or [f"http://{demo_host.cluster.gateway.address}"]
     if args.listen is None:
         # Use any free port, so that a second app on this machine needs no extra options.
         args.socket = socket.create_server(("127.0.0.1", 0))
         args.listen = Address("http", *args.socket.getsockname())
-    return member
+    return demo_host
 
 
-def _bus_of(cluster_id: str) -> list[str]:
+def _default_nats_urls(cluster_id: str) -> list[str]:
     """Return the default NATS URLs, preferring those of a demo, which may use other ports."""
-    demo = demo_of(cluster_id)
+    demo = find_demo_with_cluster(cluster_id)
     cluster = demo and demo.cluster(cluster_id)
-    return demo.bus(cluster) if demo and cluster else [_BUS]
+    return demo.nats_urls(cluster) if demo and cluster else [_DEFAULT_NATS_URL]
 
 
-def _complete_addresses(args: argparse.Namespace) -> None:
+def _fill_addresses(args: argparse.Namespace) -> None:
     if args.announce is None:
         if args.listen.host in ("0.0.0.0", "::"):
             args.usage_error(
-                f"--announce (or {_variable('announce')}) must say how gateways reach this "
+                f"--announce (or {_env_name('announce')}) must say how gateways reach this "
                 f"machine, because --listen {args.listen.authority} binds all interfaces"
             )
         args.announce = str(args.listen)
@@ -412,7 +412,7 @@ def _complete_addresses(args: argparse.Namespace) -> None:
         )
 
 
-def _variable(name: str) -> str:
+def _env_name(name: str) -> str:
     return f"SMARTGW_HOST_{name.upper().replace('-', '_')}"
 
 
@@ -432,8 +432,8 @@ def _listener(text: str) -> Address:
 
 
 def _weight(text: str) -> int:
-    if not text.isdigit() or int(text) not in WEIGHTS:
-        raise ValueError(f"{text[:80]!a} must be a number from {WEIGHTS[0]} to {WEIGHTS[-1]}")
+    if not text.isdigit() or int(text) not in WEIGHT_RANGE:
+        raise ValueError(f"{text[:80]!a} must be a number from {WEIGHT_RANGE[0]} to {WEIGHT_RANGE[-1]}")
     return int(text)
 
 
@@ -451,15 +451,15 @@ def _yes_or_no(text: str) -> bool:
     return text == "yes"
 
 
-def _bus(text: str) -> str:
-    BusAddress.parse(text, "a NATS server")
+def _nats_url(text: str) -> str:
+    NatsAddress.parse(text, "a NATS server")
     return text
 
 
-def _text(text: str) -> str:
+def _printable_text(text: str) -> str:
     # Invalid UTF-8 in an argument arrives as lone surrogates, which are not printable.
-    if not text.isprintable() or len(text.encode()) > TEXT_BYTES:
-        raise ValueError(f"{text[:80]!a} must be printable and at most {TEXT_BYTES} bytes")
+    if not text.isprintable() or len(text.encode()) > MAX_TEXT_BYTES:
+        raise ValueError(f"{text[:80]!a} must be printable and at most {MAX_TEXT_BYTES} bytes")
     return text
 
 
@@ -470,25 +470,25 @@ _SWITCHES = (
 )
 # Each entry is (name, metavar, parser, default, help text).
 _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] = (
-    ("app", "APP", checked(check_app_id), None, "ID of an app to serve"),
+    ("app", "APP", argument_type(check_app_id), None, "ID of an app to serve"),
     (
         "to",
         "URL",
-        checked(_app_address),
+        argument_type(_app_address),
         None,
         "the app's address: http://127.0.0.1:3000, https://nas.lan/base/path or unix:/run/app.sock",
     ),
     (
         "host-header",
         "HOST",
-        checked(read_host_header),
+        argument_type(read_host_header),
         None,
         "Host header to send to the app, such as localhost (default: the client's)",
     ),
     (
         "upstream-key",
         "PIN",
-        checked(read_pinned_key),
+        argument_type(read_pinned_key),
         None,
         "verify an HTTPS app by its public key (sha256//...) instead of its certificate",
     ),
@@ -502,7 +502,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "cache-salt",
         "yes|no",
-        checked(_yes_or_no),
+        argument_type(_yes_or_no),
         None,
         "whether model calls include the tenant's cache_salt field "
         "(default: yes, except for a third-party https provider)",
@@ -510,24 +510,24 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "upstream-check",
         "PATH",
-        checked(read_check_path),
+        argument_type(read_check_path),
         None,
         "health check path, such as /healthz; an app that fails the check gets no traffic",
     ),
     (
         "listen",
         "HOST:PORT",
-        checked(_listener),
+        argument_type(_listener),
         None,
         (
-            f"address to accept gateway connections on (default: {_LISTEN}, or any free port when "
+            f"address to accept gateway connections on (default: {_DEFAULT_LISTEN}, or any free port when "
             "joining a demo)"
         ),
     ),
     (
         "announce",
         "URL",
-        checked(lambda text: str(address(text))),
+        argument_type(lambda text: str(address(text))),
         None,
         (
             "URL at which gateways reach this host (default: the --listen address, unless that "
@@ -537,25 +537,25 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "cluster",
         "ID",
-        checked(lambda text: check_id("cluster id", text)),
+        argument_type(lambda text: check_id("cluster id", text)),
         None,
         "cluster ID",
     ),
-    ("id", "ID", checked(lambda text: check_id("host id", text)), None, "host ID"),
+    ("id", "ID", argument_type(lambda text: check_id("host id", text)), None, "host ID"),
     ("key", "FILE", Path, None, "this host's private key file, from `smartgw keypairs create`"),
     (
         "nats",
         "URL",
-        checked(_bus),
+        argument_type(_nats_url),
         None,
-        f"NATS server URL (default: {_BUS}, or the demo's server)",
+        f"NATS server URL (default: {_DEFAULT_NATS_URL}, or the demo's server)",
     ),
     ("nats-nkey", "FILE", Path, None, "file with the NKey seed (SU...) for authenticating to NATS"),
     ("nats-ca", "FILE", Path, None, "PEM file with the CA certificates for verifying NATS servers"),
     (
         "gateway",
         "URL",
-        checked(lambda text: str(address(text))),
+        argument_type(lambda text: str(address(text))),
         None,
         (
             "gateway to query for the app's owner cluster: its internal listener, such as "
@@ -575,7 +575,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "tunnel",
         "URL",
-        checked(lambda text: str(address(text))),
+        argument_type(lambda text: str(address(text))),
         None,
         (
             "gateway to open a tunnel to, such as https://gw.example:8443; replaces --listen and "
@@ -585,7 +585,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "pin",
         "KEY",
-        checked(PublicKey.parse),
+        argument_type(PublicKey.parse),
         None,
         (
             "the cluster's public key, for verifying the --tunnel gateways; key rotations are "
@@ -595,7 +595,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "join",
         "STRING",
-        checked(read_join),
+        argument_type(read_join),
         None,
         (
             "join string from `smartgw join-tokens create`, which contains the gateway URL, pin "
@@ -615,7 +615,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "deployment",
         "ID=URL",
-        checked(read_server),
+        argument_type(read_server),
         None,
         (
             "server for a model deployment, such as canary=http://127.0.0.1:8001, or a template "
@@ -625,7 +625,7 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "header-file",
         "NAME=FILE",
-        checked(read_field),
+        argument_type(parse_header_file),
         None,
         (
             "add a request header whose value is read from a file, such as a provider's API key; "
@@ -635,25 +635,25 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
     (
         "weight",
         "N",
-        checked(_weight),
+        argument_type(_weight),
         "100",
         "load balancing weight among the app's hosts, 1 to 1000 (default: 100)",
     ),
     (
         "shutdown-timeout",
         "SECONDS",
-        checked(_shutdown_timeout),
+        argument_type(_shutdown_timeout),
         f"{SHUTDOWN_TIMEOUT:g}",
         (
             "time allowed for in-flight requests and streams to finish after SIGTERM (default: "
             f"{SHUTDOWN_TIMEOUT:g})"
         ),
     ),
-    ("region", "TEXT", checked(_text), "", "region label, used in routes and status"),
+    ("region", "TEXT", argument_type(_printable_text), "", "region label, used in routes and status"),
     (
         "app-version",
         "TEXT",
-        checked(_text),
+        argument_type(_printable_text),
         "",
         "app version label, used in routes and status",
     ),
@@ -667,7 +667,7 @@ COMMAND = Command(
             "url",
             metavar="URL",
             nargs="?",
-            type=checked(_app_address),
+            type=argument_type(_app_address),
             help="the app's address, such as http://127.0.0.1:3000 (same as --to)",
         ),
         *(
@@ -675,11 +675,11 @@ COMMAND = Command(
                 *((f"--{name}", "--host-id") if name == "id" else (f"--{name}",)),
                 dest=name.replace("-", "_"),
                 metavar=metavar,
-                type=read,
-                action="append" if name in _MANY else "store",
-                help=f"{text} (repeatable)" if name in _MANY else text,
+                type=parse,
+                action="append" if name in _REPEATABLE_OPTIONS else "store",
+                help=f"{text} (repeatable)" if name in _REPEATABLE_OPTIONS else text,
             )
-            for name, metavar, read, _, text in _OPTIONS
+            for name, metavar, parse, _, text in _OPTIONS
         ),
         *(argument(f"--{name}", action="store_true", help=text) for name, text in _SWITCHES),
         argument(

@@ -17,28 +17,28 @@ from typing import TYPE_CHECKING
 from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
 from smartgw.cli.process import cancel_on_signal
-from smartgw.commands.host.check import CheckResult, check_app, check_key, servers_of, tell
-from smartgw.commands.host.join import label_of
+from smartgw.commands.host.check import CheckResult, check_app, check_key, upstream_servers, print_steps
+from smartgw.commands.host.join import to_label
 from smartgw.features.hosts.tokens import JoinString
 from smartgw_hosts import keyfile
-from smartgw_hosts.tunnel.opening import OpeningFault
+from smartgw_hosts.tunnel.opening import HandshakeReason
 from smartgw_hosts.tunnel.pins import state_directory
 from smartgw_hosts.write_guard import WriteGuard
 
 if TYPE_CHECKING:
     from smartgw_hosts.tunnel.agent import TunnelAgent
 
-_NEEDED = ("app", "to", "id", "key")
+_REQUIRED_OPTIONS = ("app", "to", "id", "key")
 
 _log = logging.getLogger("smartgw.host")
 
 
-def complete(args: argparse.Namespace) -> None:
+def fill_missing_options(args: argparse.Namespace) -> None:
     """Fill in missing options from the join string, exiting on usage errors."""
     args.token = None
     if args.join:
         _join(args, args.join)
-    missing = [f"--{name}" for name in _NEEDED if not getattr(args, name)]
+    missing = [f"--{name}" for name in _REQUIRED_OPTIONS if not getattr(args, name)]
     if missing:
         args.usage_error(f"--tunnel also requires: {', '.join(missing)}")
     if args.raw:
@@ -50,56 +50,56 @@ def complete(args: argparse.Namespace) -> None:
         args.usage_error("--gateway needs --cluster to determine which writes this cluster owns")
 
 
-def _join(args: argparse.Namespace, joining: JoinString) -> None:
-    args.tunnel = args.tunnel or [joining.url]
-    args.pin = args.pin or joining.pins
-    args.app = args.app or [app for app in joining.apps if "*" not in app]
-    args.token = joining.token
-    if joining.cluster and args.cluster not in (None, joining.cluster):
+def _join(args: argparse.Namespace, join_string: JoinString) -> None:
+    args.tunnel = args.tunnel or [join_string.url]
+    args.pin = args.pin or join_string.pins
+    args.app = args.app or [app for app in join_string.apps if "*" not in app]
+    args.token = join_string.token
+    if join_string.cluster and args.cluster not in (None, join_string.cluster):
         args.usage_error(
-            f'the join string is for cluster "{joining.cluster}", not "{args.cluster}"; create '
+            f'the join string is for cluster "{join_string.cluster}", not "{args.cluster}"; create '
             f"one for that cluster with: smartgw join-tokens create --cluster {args.cluster} "
             "--app APP"
         )
-    args.cluster = args.cluster or joining.cluster or None
+    args.cluster = args.cluster or join_string.cluster or None
     try:
-        args.key = args.key or _default_key(joining, str(args.to))
+        args.key = args.key or _default_key(join_string, str(args.to))
         # The first start enrolls the key and the ID, and later starts must reuse both.
         id_file = args.key.with_name(f"{args.key.name}.id")
         if not args.key.exists():
             keyfile.make_folder(args.key)
             key_id = keyfile.generate(args.key).public_key.key_id
-            machine = label_of(socket.gethostname().partition(".")[0]) or "host"
+            machine = to_label(socket.gethostname().partition(".")[0]) or "host"
             id_file.write_text(f"{machine}-{key_id[:8]}\n")
         key_id = keyfile.load(args.key).public_key.key_id
-        if not args.id and not joining.prefix and id_file.exists():
+        if not args.id and not join_string.prefix and id_file.exists():
             args.id = id_file.read_text().strip()
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}; use --key FILE") from None
-    args.id = args.id or f"{joining.prefix or 'host-'}{key_id}"
+    args.id = args.id or f"{join_string.prefix or 'host-'}{key_id}"
 
 
-def _default_key(joining: JoinString, upstream: str) -> Path:
+def _default_key(join_string: JoinString, upstream: str) -> Path:
     """Return the default key file of a joining host. Raises OSError or keyfile.KeyFileError.
 
     The file is named after the cluster, apps and upstream, so that a new join string reuses the
     same host identity. A symlink named after the token still finds the file when the app moves to
     another port.
     """
-    link = state_directory() / f"{joining.token.partition('.')[0]}.seed"
-    served = json.dumps([joining.cluster, sorted(joining.apps), joining.prefix, upstream])
+    link = state_directory() / f"{join_string.token.partition('.')[0]}.seed"
+    fingerprint = json.dumps([join_string.cluster, sorted(join_string.apps), join_string.prefix, upstream])
     keyfile.make_folder(link)
     with suppress(FileExistsError):
-        link.symlink_to(f"host-{hashlib.sha256(served.encode()).hexdigest()[:16]}.seed")
+        link.symlink_to(f"host-{hashlib.sha256(fingerprint.encode()).hexdigest()[:16]}.seed")
     return link.resolve()
 
 
 def _pin_file(key: Path) -> Path | None:
     """Return the file for learned cluster keys, or None for the default in the state directory."""
-    beside_key = key.with_name(f"{key.name}.pins")
-    return beside_key if beside_key.exists() or os.access(key.parent, os.W_OK) else None
+    sibling = key.with_name(f"{key.name}.pins")
+    return sibling if sibling.exists() or os.access(key.parent, os.W_OK) else None
 
 
 def _print_url(args: argparse.Namespace, url: str) -> None:
@@ -113,16 +113,16 @@ def _print_url(args: argparse.Namespace, url: str) -> None:
             fix,
         )
         return
-    facts = {"app_id": args.app[0], "host_id": args.id, "urls": [url]}
+    result = {"app_id": args.app[0], "host_id": args.id, "urls": [url]}
     with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
-        print(json.dumps(facts) if args.json else url, flush=True)
+        print(json.dumps(result) if args.json else url, flush=True)
 
 
 def run(args: argparse.Namespace) -> int:
     """Serve until a signal arrives or a newer process of this host takes over."""
     try:
         if args.check:
-            return asyncio.run(tell(_steps(args), as_json=args.json))
+            return asyncio.run(print_steps(_steps(args), as_json=args.json))
         asyncio.run(_serve(args))
     except OSError as error:
         raise CommandError(f"{error.filename}: cannot read the file ({error.strerror})") from None
@@ -131,7 +131,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _agent(args: argparse.Namespace) -> "TunnelAgent":
+def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
     """Create the tunnel agent. Raises OSError, ValueError or keyfile.KeyFileError."""
     try:
         # Imported lazily, because only tunnel hosts have the HTTP/2 library installed.
@@ -167,7 +167,7 @@ def _agent(args: argparse.Namespace) -> "TunnelAgent":
 
 
 async def _serve(args: argparse.Namespace) -> None:
-    agent = _agent(args)
+    agent = _create_agent(args)
     from smartgw_hosts.tunnel.agent import Superseded
 
     if args.insecure:
@@ -175,8 +175,8 @@ async def _serve(args: argparse.Namespace) -> None:
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
         async with agent:
-            named = ", ".join(ascii(app)[1:-1] for app in args.app)
-            _log.info("host %s of %s: dialing %s", args.id, named, ", ".join(args.tunnel))
+            app_names = ", ".join(ascii(app)[1:-1] for app in args.app)
+            _log.info("host %s of %s: dialing %s", args.id, app_names, ", ".join(args.tunnel))
             try:
                 await agent.wait()
             except Superseded as superseded:
@@ -188,25 +188,25 @@ async def _serve(args: argparse.Namespace) -> None:
 
 async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
     """Yield the result of each check. The caller stops after the first failure."""
-    for server in servers_of(args):
+    for server in upstream_servers(args):
         yield await check_app(server, http2=args.http2)
     yield check_key(args)
-    agent = _agent(args)
+    agent = _create_agent(args)
     for number, url in enumerate(args.tunnel):
-        yield await _attempt(agent, number, url)
+        yield await _check_tunnel(agent, number, url)
 
 
-async def _attempt(agent: "TunnelAgent", number: int, url: str) -> CheckResult:
+async def _check_tunnel(agent: "TunnelAgent", number: int, url: str) -> CheckResult:
     """Check whether a gateway accepts this host's tunnels."""
     from smartgw_hosts.tunnel.dial import TunnelRefused
 
     try:
         await agent.attempt(number)
     except TunnelRefused as refused:
-        if refused.reason == OpeningFault.SUPERSEDED_BOOT:
+        if refused.reason == HandshakeReason.SUPERSEDED_BOOT:
             return CheckResult("tunnel", f"{url} accepts this host, which is already running")
-        remedy = refused.remedy or "try again, or look up the reason in docs/tunnels.md"
-        return CheckResult("tunnel", f"{url} rejected the tunnel: {refused}", remedy)
+        fix = refused.fix or "try again, or look up the reason in docs/tunnels.md"
+        return CheckResult("tunnel", f"{url} rejected the tunnel: {refused}", fix)
     except OSError as error:
         text = str(error) or "timed out"
         return CheckResult("tunnel", f"{url}: {text}", "check --tunnel, --pin and HTTPS_PROXY")

@@ -20,7 +20,7 @@ from smartgw.control.api.operations import (
     AccessGuard,
     Admission,
     Authenticator,
-    Bound,
+    BoundOperation,
     Call,
     Operation,
     ResponseSpec,
@@ -29,14 +29,14 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.quotas import Metering, ServiceRates
 from smartgw.control.api.relay import Relay
-from smartgw.control.api.responses import ApiError, Handler, answer_errors, json_body
-from smartgw.control.api.wait import Waits
+from smartgw.control.api.responses import ApiError, Handler, handle_errors, json_body
+from smartgw.control.api.wait import WriteWaiter
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.health.api import InstallationApi, Observed, ProblemsApi
+from smartgw.control.health.api import InstallationApi, HealthApi, ProblemsApi
 from smartgw_hosts.resolver import is_address
 
-DESCRIPTION = Operation(
+OPENAPI_OPERATION = Operation(
     "openapi",
     "GET",
     "/api/v3/openapi.json",
@@ -70,13 +70,13 @@ class Api:
         )
         self.relay = Relay(context)
         self.is_served: Callable[[Operation, bool], bool] = lambda operation, internal: True
-        self._waits = Waits(context, context.audit)
-        self.routes: tuple[Bound, ...] = ()
+        self._waits = WriteWaiter(context, context.audit)
+        self.routes: tuple[BoundOperation, ...] = ()
 
     def collect_routes(self) -> None:
         """Populate `routes`. Call this after all features have been created."""
         context = self._context
-        observed = Observed(context, self.relay)
+        observed = HealthApi(context, self.relay)
         self.routes = (
             *observed.bounds,
             *InstallationApi(context, self.relay, observed.status).bounds,
@@ -92,28 +92,28 @@ class Api:
         shared = [sorted(settings.nats.servers), bucket] if bucket else settings.listen.internal
         return hashlib.sha256(json.dumps(shared).encode()).hexdigest()[:16]
 
-    def operations(self, *, internal: bool, control: bool = True) -> tuple[Bound, ...]:
+    def operations(self, *, internal: bool, control: bool = True) -> tuple[BoundOperation, ...]:
         """Return the operations of the internal listener, or of the gateway's own hostnames.
 
         Args:
             control: include the operations that only services may call.
         """
         served = [
-            self._waits.around((one, do))
-            for one, do in self.routes
-            if (internal if one.internal else control or one.access is not Access.SERVICE)
-            and self.is_served(one, internal)
+            self._waits.wrap((operation, handler))
+            for operation, handler in self.routes
+            if (internal if operation.internal else control or operation.access is not Access.SERVICE)
+            and self.is_served(operation, internal)
         ]
-        return _described(served, self._context.features, internal=internal)
+        return _with_openapi(served, self._context.features, internal=internal)
 
     def internal(self, host: str) -> web.Application:
         """Return the application of the internal listener. `host` is its address."""
         guard = self._guard(internal=True)
-        foreign = _no_foreign_page(host, lambda: self._context.settings.dashboard.origins)
-        made = application(self.operations(internal=True), guard, self.metering, foreign)
+        origin_check = _origin_check(host, lambda: self._context.settings.dashboard.origins)
+        app = application(self.operations(internal=True), guard, self.metering, origin_check)
         for feature in self._context.features:
-            feature.mount(made, guard)
-        return made
+            feature.mount(app, guard)
+        return app
 
     def public(self, *, control: bool) -> web.Application:
         """Return the application of the gateway's own hostnames. See `operations`."""
@@ -131,26 +131,26 @@ class Api:
 
 
 def application(
-    bounds: Sequence[Bound],
+    routes: Sequence[BoundOperation],
     guard: AccessGuard,
     metering: Metering,
-    foreign: Middleware | None = None,
+    origin_check: Middleware | None = None,
 ) -> web.Application:
     """Build the aiohttp application for these operations.
 
     `origin_check` is the middleware that rejects cross-origin requests on the internal listener.
     """
-    origin = () if foreign is None else (foreign,)
-    meter = metering.middleware(internal=foreign is not None)
-    made = web.Application(
-        middlewares=[answer_errors, *origin, meter, refuse_methods(bounds, guard)],
+    origin = () if origin_check is None else (origin_check,)
+    meter = metering.middleware(internal=origin_check is not None)
+    app = web.Application(
+        middlewares=[handle_errors, *origin, meter, refuse_methods(routes, guard)],
         client_max_size=MAX_BODY,
     )
-    mount(made, bounds, guard)
-    return made
+    mount(app, routes, guard)
+    return app
 
 
-def _no_foreign_page(host: str, origins: Callable[[], Collection[str]]) -> Middleware:
+def _origin_check(host: str, origins: Callable[[], Collection[str]]) -> Middleware:
     """Return middleware that rejects cross-origin requests (CSRF, DNS rebinding).
 
     Only browsers send `Origin`. In a DNS rebinding attack, `Host` contains the attacker's domain,
@@ -160,24 +160,24 @@ def _no_foreign_page(host: str, origins: Callable[[], Collection[str]]) -> Middl
     names = {"localhost", host.lower()}
 
     @web.middleware
-    async def no_foreign_page(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def check_origin(request: web.Request, handler: Handler) -> web.StreamResponse:
         hosts = request.headers.getall("Host", ())
-        named = names | {_hostname(origin.partition("://")[2]) for origin in origins()}
+        allowed_names = names | {_hostname(origin.partition("://")[2]) for origin in origins()}
         for value in hosts:
             name = _hostname(value)
-            if name not in named and not is_address(name):
+            if name not in allowed_names and not is_address(name):
                 raise ApiError(
                     403,
                     "host_not_allowed",
                     "use an IP address or localhost to reach the internal listener",
                 )
-        own = {f"http://{value.lower()}" for value in hosts}
-        if {*request.headers.getall("Origin", ())} - own - {*origins()}:
+        same_origins = {f"http://{value.lower()}" for value in hosts}
+        if {*request.headers.getall("Origin", ())} - same_origins - {*origins()}:
             message = "the internal listener does not accept cross-origin requests"
             raise ApiError(403, "origin_not_allowed", message)
         return await handler(request)
 
-    return no_foreign_page
+    return check_origin
 
 
 def _hostname(host: str) -> str:
@@ -185,22 +185,22 @@ def _hostname(host: str) -> str:
     return bracketed[1] if bracketed else host.partition(":")[0].lower()
 
 
-def _described(
-    bounds: Sequence[Bound], features: Sequence[Feature], *, internal: bool
-) -> tuple[Bound, ...]:
+def _with_openapi(
+    routes: Sequence[BoundOperation], features: Sequence[Feature], *, internal: bool
+) -> tuple[BoundOperation, ...]:
     """Add the operation that serves the OpenAPI document, which is generated on first use."""
-    operations = [*(operation for operation, _ in bounds), DESCRIPTION]
-    made: list[str] = []
+    operations = [*(operation for operation, _ in routes), OPENAPI_OPERATION]
+    cache: list[str] = []
 
-    def make() -> None:
-        made.append(json.dumps(document(operations, features, internal=internal)) + "\n")
+    def generate() -> None:
+        cache.append(json.dumps(document(operations, features, internal=internal)) + "\n")
 
     async def describe(call: Call) -> web.Response:
-        if not made:
+        if not cache:
             # Generating all schemas takes long enough to stall traffic, so use a thread.
-            await asyncio.to_thread(make)
-        response = json_body(made[0])
+            await asyncio.to_thread(generate)
+        response = json_body(cache[0])
         response.headers["Cache-Control"] = "max-age=60"
         return response
 
-    return (*bounds, (DESCRIPTION, describe))
+    return (*routes, (OPENAPI_OPERATION, describe))

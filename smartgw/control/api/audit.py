@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.health.changes import ReportedChange
-from smartgw.control.health.events import named
+from smartgw.control.health.events import summarize_names
 from smartgw.proxy.auth.jwt import Caller
 from smartgw.state.interface import authorship
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -65,7 +65,7 @@ class Audit:
         if self._running:
             self._lines.put(None)
 
-    async def note(
+    async def record(
         self,
         caller: Caller,
         request_id: str,
@@ -79,29 +79,29 @@ class Audit:
         `before` and `after` are JSON values. I/O errors are logged instead of raised.
         """
         changed = " ".join(dict.fromkeys(subject.values())) or self._names["gateway"]
-        line = self._noted(caller, request_id, action, changed, before, after)
+        line = self._report_change(caller, request_id, action, changed, before, after)
         await self._wait({**line, **subject, "before": before, "after": after})
 
-    async def note_all(
+    async def record_all(
         self, caller: Caller, request_id: str, action: str, records: Sequence[Mapping[str, Any]]
     ) -> None:
         """Write an audit line per record of a change. Each has `record`, `before` and `after`."""
-        before = {one["record"]: one["before"] for one in records}
-        after = {one["record"]: one["after"] for one in records}
-        line = self._noted(caller, request_id, action, named(before), before, after)
-        await self._wait(*({**line, **one, "action": action} for one in records))
+        before = {entry["record"]: entry["before"] for entry in records}
+        after = {entry["record"]: entry["after"] for entry in records}
+        line = self._report_change(caller, request_id, action, summarize_names(before), before, after)
+        await self._wait(*({**line, **entry, "action": action} for entry in records))
 
-    def event(self, action: str, members: Mapping[str, Any]) -> None:
+    def event(self, action: str, fields: Mapping[str, Any]) -> None:
         """Write an audit line for the outcome of a change, without waiting for the disk."""
-        self._queue({"time": rfc3339(time.time()), **self._names, "action": action, **members})
+        self._queue({"time": rfc3339(time.time()), **self._names, "action": action, **fields})
 
-    def _noted(
+    def _report_change(
         self, caller: Caller, request_id: str, action: str, changed: str, before: Any, after: Any
     ) -> dict[str, Any]:
         """Report a change to `on_change`, and return the fields that all its audit lines share."""
-        now, by = time.time(), authorship()
-        told: dict[str, Any] = {} if by is None else {"generation": by.generation, "note": by.note}
-        told = {name: value for name, value in told.items() if value}
+        now, author = time.time(), authorship()
+        author_fields: dict[str, Any] = {} if author is None else {"generation": author.generation, "note": author.note}
+        author_fields = {name: value for name, value in author_fields.items() if value}
         if self._on_change is not None:
             change = ReportedChange(
                 gateway=self._names["gateway"],
@@ -113,7 +113,7 @@ class Audit:
                 subject=changed[:1000],
                 before=before,
                 after=after,
-                **told,
+                **author_fields,
             )
             self._on_change(change)
         return {
@@ -123,7 +123,7 @@ class Audit:
             "subject": caller.subject,
             "request_id": request_id,
             "action": action,
-            **told,
+            **author_fields,
         }
 
     async def _wait(self, *lines: Mapping[str, Any]) -> None:
@@ -135,7 +135,7 @@ class Audit:
         if self._sink == "off":
             return None
         if self._waiting >= _MAX_WAITING:
-            self._done("the write queue is full", len(lines))
+            self._record_result("the write queue is full", len(lines))
             return None
         if not self._running:
             self._running = True
@@ -143,27 +143,27 @@ class Audit:
         loop = asyncio.get_running_loop()
         written: asyncio.Future[None] = loop.create_future()
 
-        def done(fault: str) -> None:
+        def done(failure: str) -> None:
             self._waiting -= 1
-            self._done(fault, len(lines))
+            self._record_result(failure, len(lines))
             if not written.done():
                 written.set_result(None)
 
         self._waiting += 1
 
-        def tell(fault: str) -> None:
-            loop.call_soon_threadsafe(done, fault)
+        def notify(failure: str) -> None:
+            loop.call_soon_threadsafe(done, failure)
 
-        self._lines.put((lines, tell))
+        self._lines.put((lines, notify))
         return written
 
-    def _done(self, fault: str, count: int) -> None:
-        if fault:
+    def _record_result(self, failure: str, count: int) -> None:
+        if failure:
             self.lost += count
             self._log(
                 logging.ERROR,
                 "audit",
-                f"cannot write to the audit log {self._sink}, so an entry was lost: {fault}",
+                f"cannot write to the audit log {self._sink}, so an entry was lost: {failure}",
             )
         else:
             self.written += count
@@ -171,39 +171,39 @@ class Audit:
     def _write(self) -> None:
         while (item := self._lines.get()) is not None:
             lines, done = item
-            fault = ""
+            failure = ""
             try:
                 for line in lines:
                     _append(self._sink, _line(line))
             except (OSError, ValueError) as error:
-                fault = getattr(error, "strerror", None) or str(error)
+                failure = getattr(error, "strerror", None) or str(error)
             # The event loop may have been closed in the meantime.
             with contextlib.suppress(RuntimeError):
-                done(fault)
+                done(failure)
 
 
-def _line(members: Mapping[str, Any]) -> bytes:
-    data = json.dumps(members, separators=(",", ":")).encode() + b"\n"
-    if len(data) <= MAX_LINE or "truncated" in members:
+def _line(fields: Mapping[str, Any]) -> bytes:
+    data = json.dumps(fields, separators=(",", ":")).encode() + b"\n"
+    if len(data) <= MAX_LINE or "truncated" in fields:
         return data
-    return _line({**members, "before": None, "after": None, "truncated": True})
+    return _line({**fields, "before": None, "after": None, "truncated": True})
 
 
 def _append(sink: str, data: bytes) -> None:
     """Append data in a single write, so that lines from several processes never interleave."""
     if sink in ("stderr", "stdout"):
         stream = sys.__stderr__ if sink == "stderr" else sys.__stdout__
-        _whole(2 if stream is None else stream.fileno(), data)
+        _write_fully(2 if stream is None else stream.fileno(), data)
         return
     # Reopen the file for each write to support log rotation. Changes are rare, so this is cheap.
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
     descriptor = os.open(sink, flags, 0o640)
     try:
-        _whole(descriptor, data)
+        _write_fully(descriptor, data)
     finally:
         os.close(descriptor)
 
 
-def _whole(descriptor: int, data: bytes) -> None:
+def _write_fully(descriptor: int, data: bytes) -> None:
     if os.write(descriptor, data) != len(data):
         raise OSError(0, "incomplete write")

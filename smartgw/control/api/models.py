@@ -58,7 +58,7 @@ def _page_size(value: object) -> object:
     return value
 
 
-def unix_of(text: str) -> float:
+def parse_unix_time(text: str) -> float:
     """Parse an RFC 3339 timestamp into Unix seconds. Raises ValueError."""
     try:
         moment = datetime.fromisoformat(text)
@@ -71,19 +71,19 @@ def unix_of(text: str) -> float:
         ) from None
 
 
-def judged(
-    check: Callable[[Any], object], when: type[AfterValidator | BeforeValidator] = AfterValidator
+def checked_by(
+    check: Callable[[Any], object], validator_type: type[AfterValidator | BeforeValidator] = AfterValidator
 ) -> AfterValidator | BeforeValidator:
     """Wrap `check` in a pydantic validator, so that all errors in a body are reported together.
 
     `check` raises ValueError for an invalid value.
     """
 
-    def judge(value: Any) -> Any:
+    def validate(value: Any) -> Any:
         check(value)
         return value
 
-    return when(judge)
+    return validator_type(validate)
 
 
 PageSize = Annotated[
@@ -97,11 +97,11 @@ PageSize = Annotated[
     ),
 ]
 Id = Annotated[str, Field(pattern=f"^{ID_PATTERN}$")]
-AppId = Annotated[str, Field(min_length=1, max_length=256), judged(check_app_id)]
+AppId = Annotated[str, Field(min_length=1, max_length=256), checked_by(check_app_id)]
 Time = Annotated[
     str, Field(json_schema_extra={"format": "date-time"}, examples=["2027-01-31T12:00:00.000Z"])
 ]
-RequestTime = Annotated[str, Field(max_length=40), judged(unix_of)]
+RequestTime = Annotated[str, Field(max_length=40), checked_by(parse_unix_time)]
 Cursor = Annotated[
     str,
     Field(
@@ -142,7 +142,7 @@ class StoredObject(Model):
     updated_at: Time
 
 
-MAX_FAULTS = 20
+MAX_BODY_ERRORS = 20
 """The maximum number of validation errors reported for a request body."""
 
 
@@ -174,7 +174,7 @@ class ErrorBody(Model):
     )
     errors: list[ErrorDetail] | None = Field(
         default=None,
-        description=f"The first {MAX_FAULTS} validation errors, if the body has more than one.",
+        description=f"The first {MAX_BODY_ERRORS} validation errors, if the body has more than one.",
     )
     name: str | None = Field(default=None, description="The name that is already in use.")
     holder: str | None = Field(default=None, description="The app that uses the name.")
@@ -192,7 +192,7 @@ class Error(Model):
     error: ErrorBody
 
 
-MAX_WAIT: Final = 60
+MAX_WAIT_SECONDS: Final = 60
 """The maximum number of seconds that a write can wait for the gateways."""
 
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from smartgw.control.api.models import MAX_WAIT, Error, WriteAcknowledgments
-from smartgw.control.api.operations import MAX_BODY, About, Access, Operation, ResponseSpec
+from smartgw.control.api.models import MAX_WAIT_SECONDS, Error, WriteAcknowledgments
+from smartgw.control.api.operations import MAX_BODY, OperationScope, Access, Operation, ResponseSpec
 from smartgw.control.feature import Feature, PathParameter, Tag
 
 _JSON: Final = "application/json"
@@ -18,7 +18,7 @@ _TAGS: Final = (
     Tag("health", "Liveness and readiness checks."),
     Tag("gateway", "Status and control of this gateway."),
 )
-_TEXT: Final = (
+_API_DESCRIPTION: Final = (
     "Public endpoints need no credentials. Control endpoints require a service token: an EdDSA "
     "token from a configured issuer, sent in `Authorization: Bearer`. Any other credential gets "
     'the same 401 response.\n\nErrors have the form `{"error": {"status", "reason", "message", '
@@ -43,7 +43,7 @@ _WAIT: Final = {
         "Seconds to wait for all gateways to acknowledge the change. The response lists their "
         "results."
     ),
-    "schema": {"type": "integer", "minimum": 0, "maximum": MAX_WAIT},
+    "schema": {"type": "integer", "minimum": 0, "maximum": MAX_WAIT_SECONDS},
 }
 _ETAG: Final = {"description": "The version of the resource.", "schema": {"type": "string"}}
 
@@ -54,18 +54,18 @@ def document(
     """Return the OpenAPI document for the operations of the internal or the public listener."""
     operations = tuple(operations)
     tags = (*_TAGS, *(tag for feature in features for tag in feature.api_tags))
-    parameters = {one.name: one for feature in features for one in feature.path_parameters}
+    parameters = {parameter.name: parameter for feature in features for parameter in feature.path_parameters}
     paths: dict[str, dict[str, Any]] = {}
     for operation in operations:
-        described = _operation(operation, parameters, internal)
-        paths.setdefault(operation.path, {})[operation.method.lower()] = described
+        entry = _operation(operation, parameters, internal)
+        paths.setdefault(operation.path, {})[operation.method.lower()] = entry
     used = {operation.tag for operation in operations}
     return {
         "openapi": "3.1.0",
         "info": {
             "title": "Smart Gateway",
             "version": version("smart-gateway"),
-            "description": _TEXT,
+            "description": _API_DESCRIPTION,
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "tags": [tag._asdict() for tag in tags if tag.name in used],
@@ -84,7 +84,7 @@ def document(
 def _operation(
     operation: Operation, parameters: Mapping[str, PathParameter], internal: bool
 ) -> dict[str, Any]:
-    described: dict[str, Any] = {
+    entry: dict[str, Any] = {
         "operationId": operation.name,
         "tags": [operation.tag],
         "summary": operation.summary,
@@ -96,20 +96,20 @@ def _operation(
         ],
         "responses": {},
     }
-    if operation.concerns is not None:
-        described |= {"x-right": operation.needs.value, "x-about": operation.concerns.value}
+    if operation.scope is not None:
+        entry |= {"x-right": operation.required_right.value, "x-about": operation.scope.value}
     if operation.versioned:
-        described["parameters"] += _conditions(operation.method)
+        entry["parameters"] += _conditional_headers(operation.method)
     if operation.writes:
-        described["parameters"].append(_WAIT)
-    if not described["parameters"]:
-        del described["parameters"]
+        entry["parameters"].append(_WAIT)
+    if not entry["parameters"]:
+        del entry["parameters"]
     if operation.body is not None:
         schema = {"$ref": _REF.format(model=operation.body.__name__)}
         content: dict[str, Any] = {"schema": schema}
         if example := _example(operation.body):
             content["example"] = example
-        described["requestBody"] = {"required": True, "content": {"application/json": content}}
+        entry["requestBody"] = {"required": True, "content": {"application/json": content}}
     elif operation.takes:
         schemas = {
             kind: {"type": "object"}
@@ -118,22 +118,22 @@ def _operation(
             for kind in operation.takes
         }
         content = {kind: {"schema": schema} for kind, schema in schemas.items()}
-        described["requestBody"] = {"required": True, "content": content}
+        entry["requestBody"] = {"required": True, "content": content}
     first = operation.outcomes[0].status
-    outcomes = (*operation.outcomes, *_implied(operation, internal))
-    for outcome in sorted(outcomes, key=lambda each: each.status):
-        responses = described["responses"]
+    outcomes = (*operation.outcomes, *_implied_responses(operation, internal))
+    for outcome in sorted(outcomes, key=lambda spec: spec.status):
+        responses = entry["responses"]
         responses.setdefault(str(outcome.status), _response(operation, outcome, first))
-    return described
+    return entry
 
 
-def _implied(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
+def _implied_responses(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
     """Yield the error responses implied by an operation's properties."""
     yield ResponseSpec(400, "A parameter or the request body is invalid.", Error)
     if operation.access is not Access.OPEN:
         yield ResponseSpec(401, "The credential is missing or invalid.", Error)
         yield ResponseSpec(429, "Too many requests; see Retry-After.", Error)
-    if operation.concerns is not None:
+    if operation.scope is not None:
         yield ResponseSpec(403, "The token or its tenant lacks the required permission.", Error)
     if internal:
         yield ResponseSpec(
@@ -145,7 +145,7 @@ def _implied(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
             yield ResponseSpec(
                 200, "With `wait`: the result for each gateway.", WriteAcknowledgments
             )
-    if operation.parameters or operation.concerns is About.TENANTS:
+    if operation.parameters or operation.scope is OperationScope.TENANTS:
         yield ResponseSpec(404, "The resource does not exist.", Error)
     if operation.versioned:
         if operation.method == "GET":
@@ -153,28 +153,28 @@ def _implied(operation: Operation, internal: bool) -> Iterable[ResponseSpec]:
         else:
             yield ResponseSpec(412, "The If-Match or If-None-Match precondition failed.", Error)
     if operation.body is not None or operation.takes:
-        most = operation.most if operation.takes else MAX_BODY
-        yield ResponseSpec(413, f"The body is larger than {most} bytes.", Error)
+        max_bytes = operation.most if operation.takes else MAX_BODY
+        yield ResponseSpec(413, f"The body is larger than {max_bytes} bytes.", Error)
         yield ResponseSpec(
             415, f"The body is not {' or '.join(operation.takes or (_JSON,))}.", Error
         )
 
 
 def _response(operation: Operation, outcome: ResponseSpec, first: int) -> dict[str, Any]:
-    described: dict[str, Any] = {"description": outcome.text}
+    entry: dict[str, Any] = {"description": outcome.text}
     if outcome.model is not None:
         schema: dict[str, Any] = {"$ref": _REF.format(model=outcome.model.__name__)}
         if operation.writes and outcome.status < 300 and outcome.model is not WriteAcknowledgments:
             schema = {"anyOf": [schema, {"$ref": _REF.format(model=WriteAcknowledgments.__name__)}]}
-        described["content"] = {"application/json": {"schema": schema}}
+        entry["content"] = {"application/json": {"schema": schema}}
         example = _example(outcome.model)
         if example and outcome.model is not Error:
-            described["content"]["application/json"]["example"] = example
+            entry["content"]["application/json"]["example"] = example
     elif operation.media_type != "application/json" and outcome.status == first:
-        described["content"] = {operation.media_type: {"schema": {"type": "string"}}}
+        entry["content"] = {operation.media_type: {"schema": {"type": "string"}}}
     if operation.versioned and outcome.status in (200, 201, 304):
-        described["headers"] = {"ETag": _ETAG}
-    return described
+        entry["headers"] = {"ETag": _ETAG}
+    return entry
 
 
 def _path_parameter(parameter: PathParameter) -> dict[str, Any]:
@@ -196,25 +196,25 @@ def _query_parameters(operation: Operation) -> list[dict[str, Any]]:
     if operation.query is None:
         return []
     schema = operation.query.model_json_schema(ref_template=_REF)
-    found = []
-    for name, member in schema["properties"].items():
-        member = {key: value for key, value in member.items() if key != "title"}
-        text = member.pop("description", name)
-        examples = member.pop("examples", None)
-        described = {
+    parameters = []
+    for name, field in schema["properties"].items():
+        field = {key: value for key, value in field.items() if key != "title"}
+        text = field.pop("description", name)
+        examples = field.pop("examples", None)
+        entry = {
             "name": name,
             "in": "query",
             "required": name in schema.get("required", ()),
             "description": text,
-            "schema": member,
+            "schema": field,
         }
         if examples:
-            described["example"] = examples[0]
-        found.append(described)
-    return found
+            entry["example"] = examples[0]
+        parameters.append(entry)
+    return parameters
 
 
-def _conditions(method: str) -> list[dict[str, Any]]:
+def _conditional_headers(method: str) -> list[dict[str, Any]]:
     none_match = {
         "name": "If-None-Match",
         "in": "header",
@@ -238,27 +238,27 @@ def _conditions(method: str) -> list[dict[str, Any]]:
 def _example(model: type[BaseModel]) -> Any:
     """Build an example for a model from the examples and defaults of its fields."""
     schema = model.model_json_schema(ref_template=_REF)
-    return _made(schema, schema.get("$defs", {}))
+    return _example_from_schema(schema, schema.get("$defs", {}))
 
 
-def _made(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> Any:
+def _example_from_schema(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> Any:
     if "examples" in schema:
         return schema["examples"][0]
     if "$ref" in schema:
-        return _made(definitions[schema["$ref"].rpartition("/")[2]], definitions)
+        return _example_from_schema(definitions[schema["$ref"].rpartition("/")[2]], definitions)
     if "const" in schema:
         return schema["const"]
     if "default" in schema:
         return schema["default"]
     if "anyOf" in schema:
-        return _made(schema["anyOf"][0], definitions)
+        return _example_from_schema(schema["anyOf"][0], definitions)
     kind = schema.get("type")
     if kind == "object" and "properties" in schema:
-        return {name: _made(member, definitions) for name, member in schema["properties"].items()}
+        return {name: _example_from_schema(field, definitions) for name, field in schema["properties"].items()}
     if kind == "array":
-        return [_made(schema["items"], definitions)]
-    plain: dict[Any, Any] = {"boolean": True, "integer": 1, "number": 1.0, "string": ""}
-    return plain.get(kind, {})
+        return [_example_from_schema(schema["items"], definitions)]
+    placeholders: dict[Any, Any] = {"boolean": True, "integer": 1, "number": 1.0, "string": ""}
+    return placeholders.get(kind, {})
 
 
 def _schemas(operations: Iterable[Operation]) -> dict[str, Any]:
@@ -271,5 +271,5 @@ def _schemas(operations: Iterable[Operation]) -> dict[str, Any]:
             models.add(operation.body)
     ordered = sorted(models, key=lambda model: model.__name__)
     _, schema = models_json_schema([(model, "validation") for model in ordered], ref_template=_REF)
-    found: dict[str, Any] = schema["$defs"]
-    return found
+    definitions: dict[str, Any] = schema["$defs"]
+    return definitions

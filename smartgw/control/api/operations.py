@@ -20,18 +20,18 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from smartgw.base.rights import Right, ServiceRights
-from smartgw.cli.operator_proof import NONCE_FIELD
-from smartgw.control.api.authentication import READER, Credentials
+from smartgw.cli.operator_proof import NONCE_HEADER
+from smartgw.control.api.authentication import READ_ONLY_ISSUER, Credentials
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.responses import (
     CALLER,
-    LEFT,
+    RATE_LIMIT_HEADERS,
     REQUEST_ID,
     ApiError,
     BadBody,
     Handler,
     allow,
-    need,
+    require_right,
     unauthorized,
     unknown,
 )
@@ -41,9 +41,9 @@ from smartgw_hosts.protocol.strict_json import parse_object
 MAX_BODY: Final = 64 << 10
 BODY_SECONDS: Final = 30.0
 """The base timeout for reading a request body. Large bodies get additional time."""
-_SLOWEST: Final = 256 << 10
+_MIN_BYTES_PER_SECOND: Final = 256 << 10
 """The minimum upload rate for a large body."""
-_REFUSED_AFTER: Final = 0.005
+_REJECTION_DELAY_SECONDS: Final = 0.005
 """Every 401 is delayed until this long after the request, which exceeds any credential check."""
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
 
@@ -62,7 +62,7 @@ class Access(StrEnum):
     """Only the remote gateway named in the path."""
 
 
-class About(StrEnum):
+class OperationScope(StrEnum):
     """The scope of the resources that an operation reads or changes (contract 16.16)."""
 
     PLATFORM = "platform"
@@ -120,25 +120,25 @@ class Operation:
     most: int = MAX_BODY
     metered: bool = False
     right: Right | None = None
-    about: About | None = None
+    about: OperationScope | None = None
     dry_runs: bool = False
     stateless: bool = False
     internal: bool = False
     relayed: bool = False
 
     @property
-    def needs(self) -> Right:
+    def required_right(self) -> Right:
         """The required permission: by default `read` for GET, and otherwise `write`."""
         return self.right or (Right.READ if self.method == "GET" else Right.WRITE)
 
     @property
-    def concerns(self) -> About | None:
+    def scope(self) -> OperationScope | None:
         """The operation's scope, or None if it is public and needs no permission."""
         if self.about is not None or self.access is Access.OPEN:
             return self.about
         if "{app_id}" in self.path:
-            return About.APP
-        return About.PLATFORM if self.access is Access.SERVICE else None
+            return OperationScope.APP
+        return OperationScope.PLATFORM if self.access is Access.SERVICE else None
 
     @property
     def parameters(self) -> tuple[str, ...]:
@@ -179,13 +179,13 @@ class Call:
         """The tenants that the caller's token is scoped to, or None for a platform token."""
         return self.service.rights.tenants
 
-    def sees(self, tenant: str | None) -> bool:
+    def can_access(self, tenant: str | None) -> bool:
         """Return whether the caller can access a tenant's resources (None: the platform's)."""
-        return self.service.rights.sees(tenant)
+        return self.service.rights.can_access(tenant)
 
-    def need(self) -> None:
+    def require_right(self) -> None:
         """Raise ApiError unless the caller has the permission that the operation requires."""
-        need(self.service.rights, self.right)
+        require_right(self.service.rights, self.right)
 
     def allow(self, tenant: str | None, missing: ApiError | None = None) -> None:
         """Raise ApiError unless the caller may perform this operation on a tenant's resource."""
@@ -209,11 +209,11 @@ class Reply:
     body: Any = None
     status: int = 200
     etag: str | None = None
-    fields: Mapping[str, str] = field(default_factory=dict)
+    headers: Mapping[str, str] = field(default_factory=dict)
 
 
-Do = Callable[[Call], Awaitable[Reply | web.StreamResponse]]
-Bound = tuple[Operation, Do]
+OperationHandler = Callable[[Call], Awaitable[Reply | web.StreamResponse]]
+BoundOperation = tuple[Operation, OperationHandler]
 OnBytes = Callable[[int, int], None]
 """Called with the size of each request body chunk and the running total. May raise ApiError."""
 
@@ -293,10 +293,10 @@ class Endpoints:
         }
 
     @cached_property
-    def bounds(self) -> tuple[Bound, ...]:
+    def bounds(self) -> tuple[BoundOperation, ...]:
         """Each operation with its handler."""
         return tuple(
-            (one, with_arguments(getattr(self, name))) for name, one in self.operations.items()
+            (item, with_arguments(getattr(self, name))) for name, item in self.operations.items()
         )
 
 
@@ -310,7 +310,7 @@ class Admission:
     def refuse_if_suspended(self, tenants: frozenset[str]) -> None:
         """Raise ApiError if suspension prevents a token for these tenants from writing."""
 
-    async def sees_app(self, rights: ServiceRights, app_id: str) -> bool:
+    async def can_access_app(self, rights: ServiceRights, app_id: str) -> bool:
         """Return whether an app belongs to one of a token's tenants."""
         return False
 
@@ -363,92 +363,92 @@ class AccessGuard:
             ApiError: The caller is rejected. All authentication failures get the same response.
         """
         if access is Access.OPEN:
-            self.notice(request)
+            self.charge_public_request(request)
             return None
         loop = asyncio.get_running_loop()
-        begun = loop.time()
-        fields = request.headers.getall("Authorization", ())
-        caller = self._credentials.page_caller(fields) if self.internal else None
+        started = loop.time()
+        auth_headers = request.headers.getall("Authorization", ())
+        caller = self._credentials.dashboard_caller(auth_headers) if self.internal else None
         if access is Access.GATEWAY:
             caller = self._authenticate_gateway(request)
         elif caller is not None:
-            if caller.issuer == READER and request.method not in ("GET", "HEAD"):
+            if caller.issuer == READ_ONLY_ISSUER and request.method not in ("GET", "HEAD"):
                 message = "this dashboard session is read-only; run: smartgw dashboard --write"
                 raise ApiError(403, "read_only", message)
-        elif self.internal and not fields and NONCE_FIELD in request.headers:
+        elif self.internal and not auth_headers and NONCE_HEADER in request.headers:
             pass  # A local command is locating the operator token; this is not a failed login.
         elif access is Access.SERVICE:
-            caller = await self._credentials.service(fields, internal=self.internal)
-        elif self.internal and self._credentials.operator.holds(fields):
+            caller = await self._credentials.service(auth_headers, internal=self.internal)
+        elif self.internal and self._credentials.operator.matches(auth_headers):
             caller = self._credentials.operator.caller
         else:
-            caller = await self._credentials.caller(fields)
+            caller = await self._credentials.caller(auth_headers)
         if caller is None:
             # Delay every rejection equally, so that timing does not reveal which check failed.
-            await asyncio.sleep(begun + _REFUSED_AFTER - loop.time())
+            await asyncio.sleep(started + _REJECTION_DELAY_SECONDS - loop.time())
             raise unauthorized(self._challenge(request), sessions=access is Access.SIGNED_IN)
         request[CALLER] = caller
         if caller.role is Role.SERVICE and not metered:
-            request[LEFT], refused = self._rates.charge(caller)
-            if refused is not None:
-                raise refused
+            request[RATE_LIMIT_HEADERS], rejection = self._rates.charge(caller)
+            if rejection is not None:
+                raise rejection
         return caller
 
     async def authorize(self, request: web.Request, operation: Operation, caller: Caller) -> None:
         """Raise ApiError if the caller's permissions do not cover an operation."""
-        rights, about = caller.rights, operation.concerns
+        rights, about = caller.rights, operation.scope
         if operation.writes and rights.tenants:
             self.admission.refuse_if_suspended(rights.tenants)
         if about is None or (operation.dry_runs and Right.READ in rights.may):
             return
-        if rights.tenants is None or about is About.PLATFORM:
-            allow(rights, operation.needs, tenant=None)
-        elif about is About.APP:
+        if rights.tenants is None or about is OperationScope.PLATFORM:
+            allow(rights, operation.required_right, tenant=None)
+        elif about is OperationScope.APP:
             app_id = app_in_path(request, operation)
-            if not await self.admission.sees_app(rights, app_id):
+            if not await self.admission.can_access_app(rights, app_id):
                 raise unknown("app", app_id)
-            need(rights, operation.needs)
+            require_right(rights, operation.required_right)
 
-    def notice(self, request: web.Request) -> None:
+    def charge_public_request(self, request: web.Request) -> None:
         """Charge a public operation to the calling service's own rate limit.
 
         Otherwise other clients at the same address could use up the service's limit (6.2). A
         service that is over its limit counts as an anonymous caller. The internal listener does not
         limit by address.
         """
-        fields = request.headers.getall("Authorization", ())
-        if self.internal or not fields:
+        auth_headers = request.headers.getall("Authorization", ())
+        if self.internal or not auth_headers:
             return
-        caller = self._credentials.known(fields)
+        caller = self._credentials.identify(auth_headers)
         if caller is not None and caller.role is Role.SERVICE:
-            left, refused = self._rates.charge(caller)
-            if refused is None:
-                request[LEFT] = left
+            limit_headers, rejection = self._rates.charge(caller)
+            if rejection is None:
+                request[RATE_LIMIT_HEADERS] = limit_headers
 
     def _challenge(self, request: web.Request) -> str:
         operator = self._credentials.operator
         if not self.internal or operator.path is None:
             return 'Bearer realm="smartgw"'
         # Point local commands to the token file, and prove that it is safe to send the token here.
-        found = f'Bearer realm="smartgw", operator="{quote(str(operator.path))}"'
-        nonce, transport = request.headers.get(NONCE_FIELD), request.transport
+        challenge = f'Bearer realm="smartgw", operator="{quote(str(operator.path))}"'
+        nonce, transport = request.headers.get(NONCE_HEADER), request.transport
         if nonce is not None and transport is not None:
             proof = operator.proof(nonce, *transport.get_extra_info("sockname")[:2])
-            found += f', proof="{proof}"' if proof else ""
-        return found
+            challenge += f', proof="{proof}"' if proof else ""
+        return challenge
 
 
-def mount(application: web.Application, bounds: Sequence[Bound], guard: AccessGuard) -> None:
+def mount(application: web.Application, bounds: Sequence[BoundOperation], guard: AccessGuard) -> None:
     """Add operations to an application, which must use the `refuse_methods` middleware."""
-    for operation, do in bounds:
-        handler = _handler(operation, do, guard)
+    for operation, operation_handler in bounds:
+        handler = _handler(operation, operation_handler, guard)
         for method in (
             (operation.method, "HEAD") if operation.method == "GET" else (operation.method,)
         ):
             application.router.add_route(method, operation.path, handler)
 
 
-def refuse_methods(bounds: Sequence[Bound], guard: AccessGuard) -> Any:
+def refuse_methods(bounds: Sequence[BoundOperation], guard: AccessGuard) -> Any:
     """Return middleware that handles unknown paths and methods.
 
     A caller without access to a path gets 401 and does not learn which methods it supports. Unknown
@@ -461,7 +461,7 @@ def refuse_methods(bounds: Sequence[Bound], guard: AccessGuard) -> Any:
         try:
             return await handler(request)
         except web.HTTPNotFound:
-            guard.notice(request)
+            guard.charge_public_request(request)
             raise
         except web.HTTPMethodNotAllowed:
             for path, operation in paths:
@@ -473,7 +473,7 @@ def refuse_methods(bounds: Sequence[Bound], guard: AccessGuard) -> Any:
     return known_methods
 
 
-def _handler(operation: Operation, do: Do, guard: AccessGuard) -> Handler:
+def _handler(operation: Operation, operation_handler: OperationHandler, guard: AccessGuard) -> Handler:
     async def handle(request: web.Request) -> web.StreamResponse:
         caller = await guard.admit(request, operation.access, metered=operation.metered)
         quotas = guard.admission.within_quotas(request, operation, caller, internal=guard.internal)
@@ -489,10 +489,10 @@ def _handler(operation: Operation, do: Do, guard: AccessGuard) -> Handler:
         path, query = arguments(operation, url.raw_path, url.raw_query_string)
         body: object = None
         if operation.takes:
-            body = await _bytes(operation.takes, operation.most, request, on_bytes)
+            body = await _read_raw_body(operation.takes, operation.most, request, on_bytes)
         elif operation.body is not None:
-            body = await _body(operation.body, request, on_bytes)
-        return response_of(await do(Call(request, caller, path, query, body, operation.needs)))
+            body = await _read_json_body(operation.body, request, on_bytes)
+        return to_response(await operation_handler(Call(request, caller, path, query, body, operation.required_right)))
 
     return handle
 
@@ -501,18 +501,18 @@ def arguments(
     operation: Operation, path: str, query: str
 ) -> tuple[Mapping[str, str], BaseModel | None]:
     """Parse the path and query parameters of a request. Raises ApiError."""
-    asked = None
+    parsed_query = None
     if operation.writes:
         query = "&".join(part for part in query.split("&") if not part.startswith("wait="))
     if operation.query is not None:
-        asked = _query(operation.query, query)
+        parsed_query = _query(operation.query, query)
     else:
         for name, _ in _parameters(query):
-            raise _no_parameter(name)
-    return _path(operation, path), asked
+            raise _unknown_parameter(name)
+    return _path(operation, path), parsed_query
 
 
-def response_of(reply: Reply | web.StreamResponse) -> web.StreamResponse:
+def to_response(reply: Reply | web.StreamResponse) -> web.StreamResponse:
     """Convert a handler's result to an HTTP response."""
     if isinstance(reply, web.StreamResponse):
         return reply
@@ -528,7 +528,7 @@ def response_of(reply: Reply | web.StreamResponse) -> web.StreamResponse:
         response = web.Response(
             status=reply.status, body=text.encode() + b"\n", content_type="application/json"
         )
-    response.headers.update(reply.fields)
+    response.headers.update(reply.headers)
     if reply.etag is not None:
         response.headers["ETag"] = f'"{reply.etag}"'
     return response
@@ -541,14 +541,14 @@ def app_in_path(request: web.Request, operation: Operation) -> str:
 
 def _path(operation: Operation, path: str) -> dict[str, str]:
     """Return the path's parameters, decoded exactly once."""
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     for pattern, segment in zip(operation.path.split("/"), path.split("/"), strict=True):
         if pattern.startswith("{"):
-            found[pattern[1:-1]] = _decoded(segment, pattern[1:-1])
-    return found
+            values[pattern[1:-1]] = _percent_decode(segment, pattern[1:-1])
+    return values
 
 
-def _decoded(text: str, name: str) -> str:
+def _percent_decode(text: str, name: str) -> str:
     """Decode percent-encoded text (RFC 3986 2.1). Raises ApiError, which names the parameter.
 
     Only one spelling of each value is accepted, except for needlessly encoded characters.
@@ -567,15 +567,15 @@ def _parameters(query: str) -> Iterator[tuple[str, str]]:
     for part in query.split("&"):
         if part:
             name, _, value = part.replace("+", " ").partition("=")
-            shown = ascii(name[:60])[1:-1]
-            yield _decoded(name, shown), _decoded(value, shown)
+            safe_name = ascii(name[:60])[1:-1]
+            yield _percent_decode(name, safe_name), _percent_decode(value, safe_name)
 
 
 def _query(model: type[BaseModel], query: str) -> BaseModel:
     values: dict[str, str] = {}
     for name, value in _parameters(query):
         if name not in model.model_fields:
-            raise _no_parameter(name)
+            raise _unknown_parameter(name)
         if name in values:
             message = f"parameter {name} is given more than once"
             raise ApiError(400, "bad_parameter", message, parameter=name)
@@ -585,22 +585,22 @@ def _query(model: type[BaseModel], query: str) -> BaseModel:
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         name = str(first["loc"][0]) if first["loc"] else ""
-        message = f"{name}: {_sentence(first)}"
+        message = f"{name}: {_error_message(first)}"
         raise ApiError(400, "bad_parameter", message, parameter=name) from None
 
 
-def _no_parameter(name: str) -> ApiError:
-    shown = ascii(name if len(name) <= 60 else f"{name[:56]}...")
-    return ApiError(400, "bad_parameter", f"unknown parameter {shown}", parameter=name[:60])
+def _unknown_parameter(name: str) -> ApiError:
+    safe_name = ascii(name if len(name) <= 60 else f"{name[:56]}...")
+    return ApiError(400, "bad_parameter", f"unknown parameter {safe_name}", parameter=name[:60])
 
 
-async def _body(model: type[BaseModel], request: web.Request, on_bytes: OnBytes) -> BaseModel:
+async def _read_json_body(model: type[BaseModel], request: web.Request, on_bytes: OnBytes) -> BaseModel:
     if request.content_type != "application/json" or request.charset not in (None, "utf-8"):
         # Prevents CSRF: any web page can send other content types without a CORS preflight.
         raise ApiError(415, "bad_content_type", "send Content-Type: application/json")
     if "Content-Encoding" in request.headers:
         raise ApiError(415, "bad_content_type", "send the body without Content-Encoding")
-    data = await _read(request, MAX_BODY, on_bytes)
+    data = await _read_limited(request, MAX_BODY, on_bytes)
     try:
         parse_object(data)
         return validated(model, data)
@@ -615,33 +615,33 @@ def validated(model: type[M], data: bytes) -> M:
     try:
         return model.model_validate_json(data, strict=True)
     except ValidationError as error:
-        found = error.errors(include_url=False)
-        raise BadBody(*((json_pointer(one["loc"]), _sentence(one)) for one in found)) from None
+        errors = error.errors(include_url=False)
+        raise BadBody(*((json_pointer(item["loc"]), _error_message(item)) for item in errors)) from None
 
 
-async def _bytes(
-    media_types: Sequence[str], most: int, request: web.Request, on_bytes: OnBytes
+async def _read_raw_body(
+    media_types: Sequence[str], max_bytes: int, request: web.Request, on_bytes: OnBytes
 ) -> bytes:
     if request.content_type not in media_types:
         raise ApiError(415, "bad_content_type", f"send Content-Type: {' or '.join(media_types)}")
     if "Content-Encoding" in request.headers:
         raise ApiError(415, "bad_content_type", "send the body without Content-Encoding")
-    return await _read(request, most, on_bytes)
+    return await _read_limited(request, max_bytes, on_bytes)
 
 
-async def _read(request: web.Request, most: int, on_bytes: OnBytes) -> bytes:
+async def _read_limited(request: web.Request, max_bytes: int, on_bytes: OnBytes) -> bytes:
     """Return the whole body. Raises ApiError if it is too large or incomplete."""
     data = bytearray()
-    seconds = BODY_SECONDS + most // _SLOWEST
+    seconds = BODY_SECONDS + max_bytes // _MIN_BYTES_PER_SECOND
     try:
         async with asyncio.timeout(seconds):
-            async for some in request.content.iter_any():
-                data += some
-                if len(data) > most:
+            async for chunk in request.content.iter_any():
+                data += chunk
+                if len(data) > max_bytes:
                     raise ApiError(
-                        413, "body_too_large", f"the request body exceeds the limit of {most} bytes"
+                        413, "body_too_large", f"the request body exceeds the limit of {max_bytes} bytes"
                     )
-                on_bytes(len(some), len(data))
+                on_bytes(len(chunk), len(data))
     except (ConnectionError, TimeoutError, web.RequestPayloadError):
         message = f"the request body was not fully received within {seconds:g} s"
         raise ApiError(400, "bad_body", message, pointer="") from None
@@ -657,6 +657,6 @@ def json_pointer(location: Sequence[int | str]) -> str:
     return "".join(f"/{part[:80]}" for part in parts)
 
 
-def _sentence(fault: ErrorDetails) -> str:
-    text = fault["msg"].removeprefix("Value error, ")
+def _error_message(error: ErrorDetails) -> str:
+    text = error["msg"].removeprefix("Value error, ")
     return f"{text[:1].lower()}{text[1:]}"

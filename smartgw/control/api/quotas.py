@@ -10,20 +10,20 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from smartgw.base.client_ip import caller_of, identity_key
+from smartgw.base.client_ip import client_ip_key, identity_key
 from smartgw.base.clock import SECOND
-from smartgw.base.errors import counted
+from smartgw.base.errors import pluralize
 from smartgw.base.settings.core import RateLimitsConfig
-from smartgw.control.api.responses import CALLER, LEFT, ApiError, Handler, RateLimitFields
+from smartgw.control.api.responses import CALLER, RATE_LIMIT_HEADERS, ApiError, Handler, ApiRateLimitHeaders
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.proxy.limits.budgets import METERED, Budget, Charged, Refused
-from smartgw.proxy.limits.budgets import Left as OfBudget
+from smartgw.proxy.limits.budgets import METERED_PATHS, Budget, Charged, Refused
+from smartgw.proxy.limits.budgets import BudgetBalance as OfBudget
 from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import NEVER
 
-_MOST_SERVICES = 10_000
+_MAX_SERVICES = 10_000
 
 
 class ServiceRates:
@@ -35,10 +35,10 @@ class ServiceRates:
     def __init__(self, rates: Callable[[], RateLimitsConfig]) -> None:
         self._rates = rates
         self._span = Span.of(rates().window)
-        self._table = Table(self._span, _MOST_SERVICES)
-        self._tenants = Table(self._span, _MOST_SERVICES)
+        self._table = Table(self._span, _MAX_SERVICES)
+        self._tenants = Table(self._span, _MAX_SERVICES)
 
-    def charge(self, caller: Caller, units: int = 1) -> tuple[RateLimitFields, ApiError | None]:
+    def charge(self, caller: Caller, units: int = 1) -> tuple[ApiRateLimitHeaders, ApiError | None]:
         """Charge a service for one request, or for each DNS query in the request.
 
         Return the rate limit headers (contract 6.2), and the error if the limit is exceeded.
@@ -50,38 +50,38 @@ class ServiceRates:
         else:
             window = self._tenants.find(("tenants", " ".join(sorted(tenants))), now)
         wait = window.charge(now, units, limit, self._span)
-        left = max(0, limit - window.used)
+        remaining = max(0, limit - window.used)
         reset = math.ceil(window.reset(now, limit, self._span) / SECOND)
-        fields = {
+        headers = {
             "X-RateLimit-Limit": str(limit),
-            "X-RateLimit-Remaining": str(left),
+            "X-RateLimit-Remaining": str(remaining),
             "X-RateLimit-Reset": str(reset),
             "RateLimit-Policy": f'"service";q={limit};w={math.ceil(self._rates().window)}',
-            "RateLimit": f'"service";r={left};t={reset}',
+            "RateLimit": f'"service";r={remaining};t={reset}',
         }
-        told = RateLimitFields("service", fields)
+        limit_headers = ApiRateLimitHeaders("service", headers)
         if not wait:
-            return told, None
-        taken = f"{counted(limit, 'request')} in {self._rates().window:g} s"
-        message = f"the rate limit per service is {taken}"
+            return limit_headers, None
+        rate = f"{pluralize(limit, 'request')} in {self._rates().window:g} s"
+        message = f"the rate limit per service is {rate}"
         if wait == NEVER:
-            return told, ApiError(
+            return limit_headers, ApiError(
                 400, "too_many_queries", f"too many queries in one request ({units}): {message}"
             )
         seconds = str(math.ceil(wait / SECOND))
-        return told, ApiError(429, "rate_limited", message, fields={"Retry-After": seconds})
+        return limit_headers, ApiError(429, "rate_limited", message, headers={"Retry-After": seconds})
 
 
 DAY: Final = 86_400
-PATHS: Final = frozenset(path.decode() for path in METERED)
+PATHS: Final = frozenset(path.decode() for path in METERED_PATHS)
 CHARGED = web.RequestKey("charged", bool)
 """Whether the request has already been charged or rejected."""
 CLIENT = web.RequestKey("client", str)
 """The client's address."""
-_TOLD: Final = "X-Smartgw-Client"
-_NAMES: Final = ("gateway", "session", "session-day")
-_OF_WHAT: Final = ("requests from your address", "queries in your session", "queries per day")
-_PREFIXES: Final = ("X-RateLimit", "X-RateLimit-Identity", "X-RateLimit-Identity-Quota")
+_CLIENT_HEADER: Final = "X-Smartgw-Client"
+_BUDGET_NAMES: Final = ("gateway", "session", "session-day")
+_BUDGET_DESCRIPTIONS: Final = ("requests from your address", "queries in your session", "queries per day")
+_HEADER_PREFIXES: Final = ("X-RateLimit", "X-RateLimit-Identity", "X-RateLimit-Identity-Quota")
 
 
 class Metering:
@@ -110,41 +110,41 @@ class Metering:
         if caller.role is Role.SERVICE:
             self._charge_service(request, caller, units)
             return
-        budgets = (self._of_address(request, units), *self._of_session(caller, units))
+        budgets = (self._address_budget(request, units), *self._session_budgets(caller, units))
         outcome = await self._meter().charge(budgets)
         if isinstance(outcome, Refused) and outcome.wait is None:
             # This is charged as a single request, like any other invalid request.
-            limit = min(budgets[place].limit for place in outcome.which)
+            limit = min(budgets[index].limit for index in outcome.which)
             message = f"too many queries in one request ({units}): the limit is {limit}"
             raise ApiError(400, "too_many_queries", message, pointer="/queries")
         request[CHARGED] = True
         if isinstance(outcome, Charged):
-            request[LEFT] = self._told(outcome.left)
+            request[RATE_LIMIT_HEADERS] = self._limit_headers(outcome.left)
         elif isinstance(outcome, Refused):
-            request[LEFT] = self._told(outcome.left)
-            raise _too_many(budgets, outcome)
+            request[RATE_LIMIT_HEADERS] = self._limit_headers(outcome.left)
+            raise _rate_limit_error(budgets, outcome)
         else:
             message = (
                 "your quota cannot be checked right now, so no queries were resolved; try again "
                 "shortly"
             )
-            fields = {"Retry-After": "1"}
-            raise ApiError(503, "redis_unavailable", message, fields=fields)
+            headers = {"Retry-After": "1"}
+            raise ApiError(503, "redis_unavailable", message, headers=headers)
 
-    async def note(self, request: web.Request) -> None:
+    async def charge_one(self, request: web.Request) -> None:
         """Charge one unit for a request that resolves nothing. Raises ApiError with 429."""
         request[CHARGED] = True
         caller = request.get(CALLER)
         if caller is not None and caller.role is Role.SERVICE:
             self._charge_service(request, caller, 1)
             return
-        budgets = (self._of_address(request, 1),)
+        budgets = (self._address_budget(request, 1),)
         # The request returns no data, so a local fallback is acceptable without Redis (6.6).
         outcome = await self._meter().charge_with_fallback(budgets)
         if isinstance(outcome, Charged | Refused):
-            request[LEFT] = self._told(outcome.left)
+            request[RATE_LIMIT_HEADERS] = self._limit_headers(outcome.left)
         if isinstance(outcome, Refused):
-            raise _too_many(budgets, outcome)
+            raise _rate_limit_error(budgets, outcome)
 
     def middleware(self, *, internal: bool) -> Any:
         """Return the middleware that charges every request to the metered paths.
@@ -153,9 +153,9 @@ class Metering:
         """
 
         @web.middleware
-        async def nothing_is_free(request: web.Request, handler: Handler) -> web.StreamResponse:
-            told = None if internal else request.headers.get(_TOLD)
-            request[CLIENT] = told or request.remote or "unix"
+        async def charge_failed_requests(request: web.Request, handler: Handler) -> web.StreamResponse:
+            forwarded_client = None if internal else request.headers.get(_CLIENT_HEADER)
+            request[CLIENT] = forwarded_client or request.remote or "unix"
             if request.rel_url.raw_path not in PATHS:
                 # The data path has already charged one unit for any other spelling of a metered
                 # path.
@@ -164,61 +164,61 @@ class Metering:
                 return await handler(request)
             except Exception:
                 if CHARGED not in request:
-                    await self.note(request)
+                    await self.charge_one(request)
                 raise
 
-        return nothing_is_free
+        return charge_failed_requests
 
     # ---- budgets ----
 
-    def _of_address(self, request: web.Request, units: int) -> Budget:
+    def _address_budget(self, request: web.Request, units: int) -> Budget:
         """Return a client address's budget, shared by all the gateway's own hostnames (6.2)."""
         rates = self._rates()
         # Use the same key as the data path, which passes the client address in a header.
-        key = (_NAMES[0], "", caller_of(request[CLIENT]))
+        key = (_BUDGET_NAMES[0], "", client_ip_key(request[CLIENT]))
         return Budget(key, rates.api_requests, rates.window, units)
 
-    def _of_session(self, caller: Caller, units: int) -> tuple[Budget, Budget]:
+    def _session_budgets(self, caller: Caller, units: int) -> tuple[Budget, Budget]:
         rates = self._rates()
-        who = identity_key(caller.issuer, caller.session_id)
+        session_key = identity_key(caller.issuer, caller.session_id)
         return (
-            Budget((_NAMES[1], "", who), rates.dns_queries, rates.window, units),
-            Budget((_NAMES[2], "", who), rates.dns_queries_per_day, window=None, units=units),
+            Budget((_BUDGET_NAMES[1], "", session_key), rates.dns_queries, rates.window, units),
+            Budget((_BUDGET_NAMES[2], "", session_key), rates.dns_queries_per_day, window=None, units=units),
         )
 
     def _charge_service(self, request: web.Request, caller: Caller, units: int) -> None:
-        request[LEFT], refused = self._services.charge(caller, units)
+        request[RATE_LIMIT_HEADERS], refused = self._services.charge(caller, units)
         if refused is not None:
             # A batch that exceeds the limit itself is charged as one invalid request.
             request[CHARGED] = refused.status != 400
             raise refused
         request[CHARGED] = True
 
-    def _told(self, lefts: Sequence[OfBudget]) -> RateLimitFields:
+    def _limit_headers(self, balances: Sequence[OfBudget]) -> ApiRateLimitHeaders:
         window = math.ceil(self._rates().window)
-        fields: dict[str, str] = {}
+        headers: dict[str, str] = {}
         policies, remaining = [], []
-        for prefix, name, left in zip(_PREFIXES, _NAMES, lefts, strict=False):
-            for word, number in (
-                ("Limit", left.limit),
-                ("Remaining", left.remaining),
-                ("Reset", left.reset),
+        for prefix, name, balance in zip(_HEADER_PREFIXES, _BUDGET_NAMES, balances, strict=False):
+            for suffix, number in (
+                ("Limit", balance.limit),
+                ("Remaining", balance.remaining),
+                ("Reset", balance.reset),
             ):
-                fields[f"{prefix}-{word}"] = str(number)
-            seconds = DAY if name == _NAMES[2] else window
-            policies.append(f'"{name}";q={left.limit};w={seconds}')
-            remaining.append(f'"{name}";r={left.remaining};t={left.reset}')
-        fields["RateLimit-Policy"] = ", ".join(policies)
-        fields["RateLimit"] = ", ".join(remaining)
-        return RateLimitFields("session", fields)
+                headers[f"{prefix}-{suffix}"] = str(number)
+            seconds = DAY if name == _BUDGET_NAMES[2] else window
+            policies.append(f'"{name}";q={balance.limit};w={seconds}')
+            remaining.append(f'"{name}";r={balance.remaining};t={balance.reset}')
+        headers["RateLimit-Policy"] = ", ".join(policies)
+        headers["RateLimit"] = ", ".join(remaining)
+        return ApiRateLimitHeaders("session", headers)
 
 
-def _too_many(budgets: Sequence[Budget], refused: Refused) -> ApiError:
+def _rate_limit_error(budgets: Sequence[Budget], refused: Refused) -> ApiError:
     limits = ", ".join(
-        _OF_WHAT[place]
-        + ("" if budgets[place].window is None else f" in {budgets[place].window:g} s")
-        + f" ({budgets[place].limit})"
-        for place in refused.which
+        _BUDGET_DESCRIPTIONS[index]
+        + ("" if budgets[index].window is None else f" in {budgets[index].window:g} s")
+        + f" ({budgets[index].limit})"
+        for index in refused.which
     )
     message = f"rate limit exceeded: {limits}; retry in {refused.wait} s; nothing was charged"
-    return ApiError(429, "rate_limited", message, fields={"Retry-After": str(refused.wait)})
+    return ApiError(429, "rate_limited", message, headers={"Retry-After": str(refused.wait)})

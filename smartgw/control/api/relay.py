@@ -7,7 +7,7 @@ from typing import Any, Final
 from pydantic import Field, ValidationError, create_model
 
 from smartgw.control.api.models import Error, Model
-from smartgw.control.api.operations import About, Bound, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import OperationScope, BoundOperation, Call, Operation, Reply, ResponseSpec
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import Presence
@@ -15,7 +15,7 @@ from smartgw.control.health.queries import TOO_LARGE, GatewayQuery, QueryAnswer
 
 RELAY_SECONDS: Final = 5.0
 """The timeout for another gateway's response."""
-SURVEY_SECONDS: Final = 1.5
+QUERY_ALL_SECONDS: Final = 1.5
 """How long a query to all gateways waits for the slowest one."""
 MAX_PAGE: Final = 500
 """The maximum page size from another gateway. This many hosts usually fit in one NATS message."""
@@ -45,20 +45,20 @@ class Relay:
         settings = self._gateway.settings
         return f"{settings.cluster}/{settings.gateway}"
 
-    def offer(self, operation: Operation, read: Read) -> None:
+    def register(self, operation: Operation, read: Read) -> None:
         """Let other gateways run `read` under the name of an operation."""
         # Queries do not carry the caller's token, so tenants must never be able to relay them.
         assert operation.method == "GET"
-        assert operation.concerns is About.PLATFORM
+        assert operation.scope is OperationScope.PLATFORM
         self._reads[operation.name] = operation, read
 
-    def extend(self, bounds: Iterable[tuple[Operation, Any]]) -> tuple[Bound, ...]:
+    def extend(self, bounds: Iterable[tuple[Operation, Any]]) -> tuple[BoundOperation, ...]:
         """Apply `bind` to the operations marked `relayed`, whose handlers take a `ReadCall`."""
         return tuple(self.bind(*bound) if bound[0].relayed else bound for bound in bounds)
 
-    def bind(self, operation: Operation, read: Read) -> Bound:
+    def bind(self, operation: Operation, read: Read) -> BoundOperation:
         """Return an operation with the additional parameter `gateway`. Its body must be a dict."""
-        self.offer(operation, read)
+        self.register(operation, read)
         parameter = Field(
             default="",
             max_length=200,
@@ -72,7 +72,7 @@ class Relay:
             ResponseSpec(503, "The requested gateway did not respond.", Error),
         )
         listed = {outcome.status for outcome in operation.outcomes}
-        outcomes = (*operation.outcomes, *(one for one in errors if one.status not in listed))
+        outcomes = (*operation.outcomes, *(item for item in errors if item.status not in listed))
 
         async def run(call: Call) -> Reply:
             name = call.query.gateway
@@ -83,7 +83,7 @@ class Relay:
 
         return replace(operation, query=query, outcomes=outcomes), run
 
-    async def survey(
+    async def query_all(
         self, operation: Operation, path: Mapping[str, str]
     ) -> dict[str, Mapping[str, Any] | None]:
         """Run an operation on all other running gateways.
@@ -92,12 +92,12 @@ class Relay:
             The body from each gateway that answered in time, or None for an error response.
         """
         heartbeat = self._gateway.heartbeat
-        expected = [one.report.name for one in heartbeat.presence() if _can_answer(one)]
+        expected = [item.report.name for item in heartbeat.presence() if _can_answer(item)]
         if not expected:
             return {}
         query = GatewayQuery(operation=operation.name, path=path)
-        answers = await heartbeat.queries.send(query, expected, SURVEY_SECONDS)
-        return {name: one.body if one.status == 200 else None for name, one in answers.items()}
+        answers = await heartbeat.queries.send(query, expected, QUERY_ALL_SECONDS)
+        return {name: item.body if item.status == 200 else None for name, item in answers.items()}
 
     async def answer(self, query: GatewayQuery) -> QueryAnswer:
         """Handle a query from another gateway."""
@@ -126,18 +126,18 @@ class Relay:
         self, name: str, operation: Operation, path: Mapping[str, str], values: dict[str, Any]
     ) -> Reply:
         heartbeat = self._gateway.heartbeat
-        known = next((one for one in heartbeat.presence() if one.report.name == name), None)
-        if known is None:
+        target = next((item for item in heartbeat.presence() if item.report.name == name), None)
+        if target is None:
             message = f"unknown gateway {name}; run smartgw status to list all gateways"
             raise ApiError(404, "unknown_gateway", message, parameter="gateway")
-        if not known.report.answers_queries:
+        if not target.report.answers_queries:
             message = f"gateway {name} is remote or runs an older version; call its API directly"
             raise ApiError(503, "gateway_unavailable", message)
         if "limit" in values:
             values["limit"] = min(values["limit"], MAX_PAGE)
         while True:
             query = GatewayQuery(operation=operation.name, path=path, query=values, to=name)
-            expected = [name] if _can_answer(known) else []
+            expected = [name] if _can_answer(target) else []
             answer = (await heartbeat.queries.send(query, expected, RELAY_SECONDS)).get(name)
             if answer is None:
                 message = f"gateway {name} did not respond over NATS; see smartgw status"

@@ -20,9 +20,9 @@ from pydantic import BaseModel, create_model
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.models import Error, Page, StoredPage
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Access,
-    Bound,
+    BoundOperation,
     Call,
     Operation,
     Reply,
@@ -32,7 +32,7 @@ from smartgw.control.api.responses import (
     ApiError,
     BadBody,
     Tags,
-    holds,
+    preconditions_hold,
     parameter,
     rfc3339,
     tags,
@@ -40,34 +40,34 @@ from smartgw.control.api.responses import (
     unknown,
 )
 from smartgw.control.context import Context
-from smartgw.state.desired import Desired, Skipped, StateChange, Stored, is_newer
+from smartgw.state.desired import ConfigState, Skipped, StateChange, Stored, is_newer
 from smartgw.state.interface import (
     ChangePlan,
     Conflict,
-    DurableState,
+    StateStore,
     NameTaken,
     StateUnavailable,
-    note_standing,
+    note_unchanged,
 )
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, kind_at, kind_for
 from smartgw_hosts.protocol.ids import check_id
 
 _ATTEMPTS: Final = 6
-_CATCH_UP: Final = 0.05
+_CATCH_UP_SECONDS: Final = 0.05
 """Seconds to wait for a concurrent change before the next attempt."""
-_AT_ONCE: Final = 4
-_SLICE: Final = 0.000_02
+_ROWS_PER_BATCH: Final = 4
+_SLICE_SECONDS: Final = 0.000_02
 """Seconds of work before yielding to the event loop. A request may wait for six such slices."""
 T = TypeVar("T")
-_UNKNOWN: Final = "the shared state has not been loaded yet because NATS has not been reachable"
-Shown = Callable[[Desired, Any], Mapping[str, Any]]
+_STATE_NOT_LOADED: Final = "the shared state has not been loaded yet because NATS has not been reachable"
+RecordSerializer = Callable[[ConfigState, Any], Mapping[str, Any]]
 """Returns the JSON of a record, without `etag` and `updated_at`."""
-Place = Callable[[str], str]
-DurableSource = Callable[[], DurableState | None]
-Make = Callable[[Record | None], Record]
+PointerLookup = Callable[[str], str]
+StoreProvider = Callable[[], StateStore | None]
+RecordBuilder = Callable[[Record | None], Record]
 """Builds the new record from the current record, or from None. May raise ApiError."""
 
-AWAY: Final = ResponseSpec(
+STATE_UNAVAILABLE: Final = ResponseSpec(
     503, "The shared state is unavailable or cannot be changed right now.", Error
 )
 REFUSED: Final = ResponseSpec(
@@ -93,158 +93,158 @@ class Records:
 
     def __init__(
         self,
-        durable: DurableSource,
+        store: StoreProvider,
         audit: Audit,
         kind: str,
         name: str,
-        shown: Shown,
+        shown: RecordSerializer,
         *,
         with_etag: bool = True,
     ) -> None:
-        self._durable = durable
+        self._store = store
         self._audit = audit
         self._kind = kind
         self._name = name
         self._shown = shown
         self._with_etag = with_etag
 
-    def json(self, desired: Desired, stored: Stored) -> dict[str, Any]:
+    def json(self, state: ConfigState, stored: Stored) -> dict[str, Any]:
         """Return a record's JSON representation for responses and the audit log."""
         return {
-            **self._shown(desired, stored.record),
+            **self._shown(state, stored.record),
             **({"etag": etag_of(stored)} if self._with_etag else {}),
             "updated_at": updated_at(stored),
         }
 
     def read(self, call: Call, key: str, subject: str) -> Reply:
         """Return the record under a key, or 304 if the caller has the current version."""
-        durable = self._known()
-        stored = durable.desired.records.get(key)
+        store = self._loaded_store()
+        stored = store.state.records.get(key)
         self._allow(call, stored, subject)
         if not isinstance(stored, Stored):
             raise self._unknown(subject, stored)
         etag = etag_of(stored)
-        fields = self._age(durable)
-        if unchanged(tags_of(call, "If-None-Match"), etag):
-            return Reply(body=None, status=304, etag=etag, fields=fields)
-        return Reply(self.json(durable.desired, stored), 200, etag, fields)
+        fields = self._age(store)
+        if unchanged(conditional_tags(call, "If-None-Match"), etag):
+            return Reply(body=None, status=304, etag=etag, headers=fields)
+        return Reply(self.json(store.state, stored), 200, etag, fields)
 
     async def page(
-        self, call: Call, members: str, wanted: Callable[[Any], bool] | None = None
+        self, call: Call, members: str, predicate: Callable[[Any], bool] | None = None
     ) -> Reply:
         """Return a page of the records that match `predicate`, sorted by key.
 
         `members` is the name of the list field, and the call's query must be a `Page`. Without a
         predicate, any additional query fields filter the records by attribute value.
         """
-        call.need()
-        cursor, limit, durable = call.query.cursor, call.query.limit, self._known()
-        desired = durable.desired
-        accepts = wanted or _filter(call.query)
+        call.require_right()
+        cursor, limit, store = call.query.cursor, call.query.limit, self._loaded_store()
+        state = store.state
+        accepts = predicate or _filter(call.query)
         prefix = f"{self._kind}."
         after = f"{prefix}{cursor}"
 
-        def follows(pair: tuple[str, Stored | Skipped]) -> bool:
+        def is_on_page(pair: tuple[str, Stored | Skipped]) -> bool:
             key, stored = pair
             listed = key.startswith(prefix) and key > after
             return (
                 listed
                 and isinstance(stored, Stored)
                 and accepts(stored.record)
-                and sees(call, desired, stored.record)
+                and can_access_record(call, state, stored.record)
             )
 
-        found, _, _ = await first_rows(desired.records.items(), itemgetter(0), limit + 1, follows)
-        more = len(found) > limit
-        found = found[:limit]
+        rows, _, _ = await top_rows(state.records.items(), itemgetter(0), limit + 1, is_on_page)
+        has_more = len(rows) > limit
+        rows = rows[:limit]
         body = {
             members: [
-                self.json(desired, stored) for _, stored in found if isinstance(stored, Stored)
+                self.json(state, stored) for _, stored in rows if isinstance(stored, Stored)
             ],
-            "next_cursor": found[-1][0].partition(".")[2] if more else None,
-            "age_seconds": round(durable.age or 0.0, 3),
+            "next_cursor": rows[-1][0].partition(".")[2] if has_more else None,
+            "age_seconds": round(store.age or 0.0, 3),
         }
-        return Reply(body, 200, etag=None, fields=self._age(durable))
+        return Reply(body, 200, etag=None, headers=self._age(store))
 
     async def put(
-        self, call: Call, record: Record, subject: dict[str, str], place: Place = str
+        self, call: Call, record: Record, subject: dict[str, str], pointer_of: PointerLookup = str
     ) -> Reply:
         """Create or replace a record. Writing an identical record is a no-op.
 
         An unreadable record is replaced, unless a newer version of the gateway wrote it.
         `pointer_of` returns the JSON pointer of a name in the request body.
         """
-        return await self.change(call, key_of(record), lambda _: record, subject, place=place)
+        return await self.change(call, key_of(record), lambda _: record, subject, pointer_of=pointer_of)
 
     async def change(
         self,
         call: Call,
         key: str,
-        make: Make,
+        make: RecordBuilder,
         subject: dict[str, str],
         action: str = "",
-        place: Place = str,
+        pointer_of: PointerLookup = str,
     ) -> Reply:
         """Write the record that `make` builds from the current record.
 
         `make` is called again after a concurrent change. `action` is recorded in the audit log.
         """
-        match, none_match = tags_of(call, "If-Match"), tags_of(call, "If-None-Match")
-        fresh = False
+        match, none_match = conditional_tags(call, "If-Match"), conditional_tags(call, "If-None-Match")
+        resynced = False
         for attempt in range(_ATTEMPTS):
-            durable = self._writable()
-            found = durable.desired.records.get(key)
+            store = self._writable_store()
+            current = store.state.records.get(key)
             try:
-                record = self._made(call, make, found, subject)
-                same = isinstance(found, Stored) and found.record == record
-                doubtful = same or not self._holds(match, none_match, _readable(found))
+                record = self._build_record(call, make, current, subject)
+                is_unchanged = isinstance(current, Stored) and current.record == record
+                needs_resync = is_unchanged or not self._preconditions_hold(match, none_match, _readable(current))
             except ApiError:
-                doubtful = True
-            if doubtful and not fresh:
+                needs_resync = True
+            if needs_resync and not resynced:
                 # Resync before rejecting or skipping the write, in case another gateway just
                 # changed the record.
-                fresh = await self._look(durable)
-                found = durable.desired.records.get(key)
-            record = self._made(call, make, found, subject)
-            before = _readable(found)
-            self._check(match, none_match, before)
+                resynced = await self._resync(store)
+                current = store.state.records.get(key)
+            record = self._build_record(call, make, current, subject)
+            before = _readable(current)
+            self._check_preconditions(match, none_match, before)
             if before is not None and before.record == record:
-                note_standing(durable.desired, (key,))
-                return self._written(durable, before, 200)
+                note_unchanged(store.state, (key,))
+                return self._write_reply(store, before, 200)
             try:
-                after = await durable.write(record, 0 if found is None else found.revision)
+                after = await store.write(record, 0 if current is None else current.revision)
             except Conflict as conflict:
-                await self._again(
+                await self._await_conflicting_change(
                     condition=match or none_match,
-                    durable=durable,
+                    store=store,
                     key=key,
                     conflict=conflict,
-                    done=attempt,
+                    attempt=attempt,
                 )
                 continue
             except NameTaken as error:
-                raise name_taken(call, durable.desired, error, place(error.name)) from None
+                raise name_taken(call, store.state, error, pointer_of(error.name)) from None
             except StateUnavailable as error:
                 raise not_stored(error) from None
-            done = action or ("create" if before is None else "replace")
-            await self._note(
+            verb = action or ("create" if before is None else "replace")
+            await self._write_audit(
                 call,
-                action=f"{self._name}.{done}",
+                action=f"{self._name}.{verb}",
                 subject=subject,
-                desired=durable.desired,
-                before=found,
+                state=store.state,
+                before=current,
                 after=after,
             )
-            return self._written(durable, after, 201 if before is None else 200)
-        raise clash()
+            return self._write_reply(store, after, 201 if before is None else 200)
+        raise conflict_error()
 
     async def delete(
         self,
         call: Call,
         key: str,
         subject: dict[str, str],
-        before_it: Callable[[], Awaitable[None]] | None = None,
-        along: ChangePlan = lambda _: {},
+        before_delete: Callable[[], Awaitable[None]] | None = None,
+        cascade: ChangePlan = lambda _: {},
     ) -> Reply:
         """Delete a record, even an unreadable one, unless a newer gateway version wrote it.
 
@@ -252,52 +252,52 @@ class Records:
             before_delete: Cleans up dependent resources after all checks have passed.
             cascade: Returns other records to change atomically with the deletion.
         """
-        match = tags_of(call, "If-Match")
-        fresh = False
+        match = conditional_tags(call, "If-Match")
+        resynced = False
         for attempt in range(_ATTEMPTS):
-            durable = self._writable()
-            found = durable.desired.records.get(key)
-            before = _readable(found)
-            if not fresh and (
-                before is None or not self._holds(match, none_match=None, now=before)
+            store = self._writable_store()
+            current = store.state.records.get(key)
+            before = _readable(current)
+            if not resynced and (
+                before is None or not self._preconditions_hold(match, none_match=None, current=before)
             ):
-                fresh = await self._look(durable)
-                found = durable.desired.records.get(key)
-            self._allow(call, found, next(iter(subject.values())))
-            if is_newer(found):
+                resynced = await self._resync(store)
+                current = store.state.records.get(key)
+            self._allow(call, current, next(iter(subject.values())))
+            if is_newer(current):
                 raise newer_version(f"the {self._name}")
-            self._check(match, none_match=None, now=_readable(found))
-            if found is None:
+            self._check_preconditions(match, none_match=None, stored=_readable(current))
+            if current is None:
                 raise self._unknown(next(iter(subject.values())))
-            if before_it is not None:
-                await before_it()
+            if before_delete is not None:
+                await before_delete()
             try:
-                gone = await _delete(durable, key, found.revision, along)
+                deleted = await _delete(store, key, current.revision, cascade)
             except Conflict as conflict:
-                await self._again(
-                    condition=match, durable=durable, key=key, conflict=conflict, done=attempt
+                await self._await_conflicting_change(
+                    condition=match, store=store, key=key, conflict=conflict, attempt=attempt
                 )
                 continue
             except StateUnavailable as error:
                 raise not_stored(error) from None
             action = f"{self._name}.delete"
-            await self._note(
-                call, action, subject, durable.desired, before=gone or found, after=None
+            await self._write_audit(
+                call, action, subject, store.state, before=deleted or current, after=None
             )
             return Reply(None, 204)
-        raise clash()
+        raise conflict_error()
 
     # ---- steps ----
 
     def _allow(self, call: Call, found: Stored | Skipped | None, name: str) -> None:
         """Give tenants the same error for a missing record as for another tenant's record."""
-        if not call.sees(None):
-            if not isinstance(found, Stored) or not sees(call, self._known().desired, found.record):
+        if not call.can_access(None):
+            if not isinstance(found, Stored) or not can_access_record(call, self._loaded_store().state, found.record):
                 raise unknown(self._name, name)
-            call.need()
+            call.require_right()
 
-    def _made(
-        self, call: Call, make: Make, found: Stored | Skipped | None, subject: dict[str, str]
+    def _build_record(
+        self, call: Call, make: RecordBuilder, found: Stored | Skipped | None, subject: dict[str, str]
     ) -> Record:
         name = next(iter(subject.values()))
         if found is not None:
@@ -306,47 +306,47 @@ class Records:
             raise newer_version(f"the {self._name}")
         before = _readable(found)
         record = make(None if before is None else before.record)
-        if not sees(call, self._known().desired, record):
+        if not can_access_record(call, self._loaded_store().state, record):
             raise unknown(self._name, name)
-        call.need()
+        call.require_right()
         if len(encode(record)) > MAX_BYTES:
             text = f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists"
             raise BadBody(("", text))
         return record
 
-    def _known(self) -> DurableState:
-        durable = self._durable()
-        if durable is None:
+    def _loaded_store(self) -> StateStore:
+        store = self._store()
+        if store is None:
             raise no_state()
-        if durable.age is None:
-            raise unavailable(f"{_UNKNOWN}; try again")
-        return durable
+        if store.age is None:
+            raise unavailable(f"{_STATE_NOT_LOADED}; try again")
+        return store
 
-    def _writable(self) -> DurableState:
-        durable = self._durable()
-        if durable is not None and durable.age is None:
-            raise not_stored(StateUnavailable(_UNKNOWN))
-        return self._known()
+    def _writable_store(self) -> StateStore:
+        store = self._store()
+        if store is not None and store.age is None:
+            raise not_stored(StateUnavailable(_STATE_NOT_LOADED))
+        return self._loaded_store()
 
-    async def _look(self, durable: DurableState) -> bool:
+    async def _resync(self, store: StateStore) -> bool:
         """Wait until all earlier writes by other gateways are visible, and return True."""
         try:
-            await durable.look()
+            await store.sync()
         except StateUnavailable as error:
             raise not_stored(error) from None
         return True
 
-    def _holds(self, match: Tags | None, none_match: Tags | None, now: Stored | None) -> bool:
-        return holds(match, none_match, None if now is None else etag_of(now))
+    def _preconditions_hold(self, match: Tags | None, none_match: Tags | None, current: Stored | None) -> bool:
+        return preconditions_hold(match, none_match, None if current is None else etag_of(current))
 
-    def _check(self, match: Tags | None, none_match: Tags | None, now: Stored | None) -> None:
-        if not self._holds(match, none_match, now):
-            there = "does not exist" if now is None else f"is at version {etag_of(now)}"
-            message = f"precondition failed: the {self._name} {there}; read it again"
+    def _check_preconditions(self, match: Tags | None, none_match: Tags | None, stored: Stored | None) -> None:
+        if not self._preconditions_hold(match, none_match, stored):
+            current = "does not exist" if stored is None else f"is at version {etag_of(stored)}"
+            message = f"precondition failed: the {self._name} {current}; read it again"
             raise ApiError(412, "precondition_failed", message)
 
-    async def _again(
-        self, condition: Tags | None, durable: DurableState, key: str, conflict: Conflict, done: int
+    async def _await_conflicting_change(
+        self, condition: Tags | None, store: StateStore, key: str, conflict: Conflict, attempt: int
     ) -> None:
         """Wait until a conflicting change is visible on this gateway, so the write can be retried.
 
@@ -355,42 +355,42 @@ class Records:
         if condition is not None:
             message = f"the {self._name} was changed concurrently; read it again"
             raise ApiError(412, "precondition_failed", message)
-        deadline = time.monotonic() + _CATCH_UP * (done + 1)
+        deadline = time.monotonic() + _CATCH_UP_SECONDS * (attempt + 1)
         while time.monotonic() < deadline:
-            now = durable.desired.records.get(key)
-            if (0 if now is None else now.revision) == conflict.revision:
+            current = store.state.records.get(key)
+            if (0 if current is None else current.revision) == conflict.revision:
                 return
-            await asyncio.sleep(_CATCH_UP / 5)
+            await asyncio.sleep(_CATCH_UP_SECONDS / 5)
 
-    def _written(self, durable: DurableState, stored: Stored, status: int) -> Reply:
-        return Reply(self.json(durable.desired, stored), status, etag_of(stored))
+    def _write_reply(self, store: StateStore, stored: Stored, status: int) -> Reply:
+        return Reply(self.json(store.state, stored), status, etag_of(stored))
 
-    async def _note(
+    async def _write_audit(
         self,
         call: Call,
         action: str,
         subject: dict[str, str],
-        desired: Desired,
+        state: ConfigState,
         before: Stored | Skipped | None,
         after: Stored | None,
     ) -> None:
-        new = None if after is None else self.json(desired, after)
+        new = None if after is None else self.json(state, after)
         old: dict[str, Any] | None = None
         if isinstance(before, Stored):
-            old = self.json(desired, before)
+            old = self.json(state, before)
         elif before is not None:
             old = {"unreadable": before.reason}
-        await self._audit.note(call.service, call.request_id, action, subject, old, new)
+        await self._audit.record(call.service, call.request_id, action, subject, old, new)
 
     def _unknown(self, subject: str, found: Skipped | None = None) -> ApiError:
         message = f"{self._name} {subject} not found"
         if found is not None:
-            remedy = "upgrade this gateway" if found.newer else "replace or delete it"
-            message += f": the stored record is unreadable ({found.reason}); {remedy}"
+            fix = "upgrade this gateway" if found.newer else "replace or delete it"
+            message += f": the stored record is unreadable ({found.reason}); {fix}"
         return ApiError(404, f"unknown_{self._name}", message)
 
-    def _age(self, durable: DurableState) -> dict[str, str]:
-        return {"Age": str(int(durable.age or 0))}
+    def _age(self, store: StateStore) -> dict[str, str]:
+        return {"Age": str(int(store.age or 0))}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -413,7 +413,7 @@ class Resource:
         checks: Validates path parameters by name, raising ValueError. The default is `check_id`.
         query: The query of the list. See `Records.page` for filters.
         page: The model of a page. By default it is derived from `model`.
-        about: `About.TENANTS` gives tenants access to their own records (`Kind.tenants`).
+        about: `OperationScope.TENANTS` gives tenants access to their own records (`Kind.tenants`).
         docs: The OpenAPI summary and description of "list", "read", "put" and "delete".
         created: The OpenAPI description of status 201.
     """
@@ -426,11 +426,11 @@ class Resource:
     make: Callable[..., Record]
     body: type[BaseModel]
     model: type[BaseModel]
-    shown: Shown = lambda _, record: kind_for(record).write(record)
+    shown: RecordSerializer = lambda _, record: kind_for(record).write(record)
     checks: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
     query: type[Page] = Page
     page: type[BaseModel] | None = None
-    about: About = About.PLATFORM
+    about: OperationScope = OperationScope.PLATFORM
     docs: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     created: str = "Created."
 
@@ -439,9 +439,9 @@ class Resource:
         """The plural noun, which names the list operation and the list in a page."""
         return f"{self.name}s"
 
-    def routes(self, context: Context) -> tuple[Bound, ...]:
+    def routes(self, context: Context) -> tuple[BoundOperation, ...]:
         """Return the four operations with their handlers."""
-        records = Records(lambda: context.durable, context.audit, self.kind, self.name, self.shown)
+        records = Records(lambda: context.store, context.audit, self.kind, self.name, self.shown)
 
         async def read(call: Call) -> Reply:
             ids = [*self._ids(call).values()]
@@ -502,24 +502,24 @@ def _filter(query: Page) -> Callable[[Any], bool]:
     return lambda record: all(getattr(record, name) == value for name, value in values.items())
 
 
-async def _delete(durable: DurableState, key: str, expect: int, along: ChangePlan) -> Stored | None:
+async def _delete(store: StateStore, key: str, expect: int, cascade: ChangePlan) -> Stored | None:
     """Like `StateStore.delete`, but with a cascade. Only a cascade requires atomic batches."""
 
-    def plan(desired: Desired) -> StateChange:
-        found = desired.records.get(key)
+    def plan(state: ConfigState) -> StateChange:
+        found = state.records.get(key)
         if found is None or found.revision != expect:
             raise Conflict(0 if found is None else found.revision)
-        return {**along(desired), key: None}
+        return {**cascade(state), key: None}
 
-    await durable.look()
-    if along(durable.desired):
-        return (await durable.commit(plan)).before.stored(key)
-    return await durable.delete(key, expect)
+    await store.sync()
+    if cascade(store.state):
+        return (await store.commit(plan)).before.stored(key)
+    return await store.delete(key, expect)
 
 
-def sees(call: Call, desired: Desired, record: Record) -> bool:
+def can_access_record(call: Call, state: ConfigState, record: Record) -> bool:
     """Return whether a record belongs to the caller's tenants."""
-    return call.sees(None) or all(map(call.sees, desired.tenants_of(record) or (None,)))
+    return call.can_access(None) or all(map(call.can_access, state.tenants_of(record) or (None,)))
 
 
 def etag_of(stored: Stored) -> str:
@@ -536,11 +536,11 @@ def updated_at(stored: Stored) -> str:
     return rfc3339(stored.time)
 
 
-async def first_rows(
+async def top_rows(
     rows: Iterable[T],
     column: Callable[[T], Any],
-    most: int,
-    wanted: Callable[[T], bool],
+    limit: int,
+    predicate: Callable[[T], bool],
     *,
     largest: bool = False,
     name: Callable[[T], str] = lambda _: "",
@@ -550,25 +550,25 @@ async def first_rows(
     Yields to the event loop regularly. `largest` sorts in descending order. None sorts last, and
     ties are ordered by `name`.
     """
-    first, seen, left = _FirstRows(column, name, most, largest=largest), 0, iter(rows)
-    until = time.perf_counter() + _SLICE
-    while some := [*islice(left, _AT_ONCE)]:
-        seen += len(some)
-        first.add(filter(wanted, some))
+    first, seen, remaining = _TopRows(column, name, limit, largest=largest), 0, iter(rows)
+    until = time.perf_counter() + _SLICE_SECONDS
+    while batch := [*islice(remaining, _ROWS_PER_BATCH)]:
+        seen += len(batch)
+        first.add(filter(predicate, batch))
         if time.perf_counter() >= until:
             await asyncio.sleep(0)
-            until = time.perf_counter() + _SLICE
+            until = time.perf_counter() + _SLICE_SECONDS
     return first.rows(), first.seen, seen
 
 
-class _Backwards(str):
+class _ReversedStr(str):
     """A string that sorts in reverse order."""
 
     __slots__ = ()
     __lt__, __gt__ = str.__gt__, str.__lt__
 
 
-class _FirstRows(Generic[T]):
+class _TopRows(Generic[T]):
     """Keeps the top `limit` rows by a column's value, with None last.
 
     `largest` sorts in descending order, and `seen` counts all rows. Rows are inserted in order,
@@ -576,37 +576,37 @@ class _FirstRows(Generic[T]):
     """
 
     def __init__(
-        self, column: Callable[[T], Any], name: Callable[[T], str], most: int, *, largest: bool
+        self, column: Callable[[T], Any], name: Callable[[T], str], limit: int, *, largest: bool
     ) -> None:
         self.seen = 0
         self._column = column
         self._name = name
-        self._most = most
+        self._limit = limit
         self._largest = largest
-        self._kept: list[tuple[tuple[bool, Any, str], int, T]] = []
+        self._entries: list[tuple[tuple[bool, Any, str], int, T]] = []
 
     def add(self, rows: Iterable[T]) -> None:
         """Add rows, keeping only those within the limit."""
-        kept, largest = self._kept, self._largest
+        entries, largest = self._entries, self._largest
         last = 0 if largest else -1
         for row in rows:
             self.seen += 1
             value, name = self._column(row), self._name(row)
-            tie = _Backwards(name) if largest else name
+            tie = _ReversedStr(name) if largest else name
             key = (value is None) != largest, 0 if value is None else value, tie
             entry = key, -self.seen if largest else self.seen, row
-            if len(kept) < self._most:
-                insort(kept, entry)
-            elif (entry > kept[last]) == largest:
-                del kept[last]
-                insort(kept, entry)
+            if len(entries) < self._limit:
+                insort(entries, entry)
+            elif (entry > entries[last]) == largest:
+                del entries[last]
+                insort(entries, entry)
 
     def rows(self) -> list[T]:
         """Return the top rows in order."""
-        return [row for _, _, row in (reversed(self._kept) if self._largest else self._kept)]
+        return [row for _, _, row in (reversed(self._entries) if self._largest else self._entries)]
 
 
-def tags_of(call: Call, name: str) -> Tags | None:
+def conditional_tags(call: Call, name: str) -> Tags | None:
     """Parse a conditional request header, or return None if it is absent. Raises ApiError."""
     try:
         return tags(call.request.headers.getall(name, ()))
@@ -614,22 +614,22 @@ def tags_of(call: Call, name: str) -> Tags | None:
         raise ApiError(400, "bad_parameter", f"{name}: {error}", parameter=name) from None
 
 
-def name_taken(call: Call, desired: Desired, error: NameTaken, place: str) -> ApiError:
+def name_taken(call: Call, state: ConfigState, error: NameTaken, pointer: str) -> ApiError:
     """Return the error for a name that is already in use. `pointer` locates it in the body."""
-    owner = desired.record(kind_at(error.key).parent(error.key) or error.key)
-    seen = error.holder is not None and sees(call, desired, owner)
-    holder = {"holder": error.holder} if seen else {}
-    more = {"name": error.name, **holder}
-    return ApiError(409, "name_taken", f"{place}: {error}", pointer=place, more=more)
+    owner = state.record(kind_at(error.key).parent(error.key) or error.key)
+    visible = error.holder is not None and can_access_record(call, state, owner)
+    holder = {"holder": error.holder} if visible else {}
+    extra_fields = {"name": error.name, **holder}
+    return ApiError(409, "name_taken", f"{pointer}: {error}", pointer=pointer, extra_fields=extra_fields)
 
 
 def not_stored(error: StateUnavailable) -> ApiError:
     """Return the error for a failed write, stating whether it may have been stored anyway."""
     if error.sent:
-        become = "the change may have been stored anyway: check, or send it again"
+        outcome = "the change may have been stored anyway: check, or send it again"
     else:
-        become = "the change was not stored: try again"
-    return unavailable(f"{error.reason}; {become}")
+        outcome = "the change was not stored: try again"
+    return unavailable(f"{error.reason}; {outcome}")
 
 
 def no_state() -> ApiError:
@@ -639,7 +639,7 @@ def no_state() -> ApiError:
 
 def unavailable(message: str) -> ApiError:
     """Return the 503 error for an unavailable store. `message` should end with the fix."""
-    return ApiError(503, "state_unavailable", message, fields={"Retry-After": "1"})
+    return ApiError(503, "state_unavailable", message, headers={"Retry-After": "1"})
 
 
 def newer_version(subject: str) -> ApiError:
@@ -648,7 +648,7 @@ def newer_version(subject: str) -> ApiError:
     return ApiError(409, "newer_version", message)
 
 
-def clash() -> ApiError:
+def conflict_error() -> ApiError:
     """Return the error for a write that repeatedly conflicted with concurrent changes."""
     message = (
         "the change was not stored because it repeatedly conflicted with concurrent changes; try "

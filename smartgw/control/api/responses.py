@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from aiohttp import web
 
 from smartgw.base.rights import DEFAULT_TENANT, Right, ServiceRights
-from smartgw.control.api.models import MAX_FAULTS
+from smartgw.control.api.models import MAX_BODY_ERRORS
 from smartgw.proxy.auth.jwt import Caller
 from smartgw.state.interface import ChangeRefused
 from smartgw.transport.headers import is_request_id
@@ -30,19 +30,19 @@ REQUEST_ID = web.RequestKey("request_id", str)
 
 
 @dataclass(frozen=True, slots=True)
-class RateLimitFields:
+class ApiRateLimitHeaders:
     """The rate limit headers for a request that the API charged itself (contract 6.2, 8.5).
 
     `caller` is the kind of caller. The data path refunds the unit that it charged to a `service`.
     """
 
     caller: str
-    fields: Mapping[str, str]
+    headers: Mapping[str, str]
 
 
 CALLER = web.RequestKey("caller", Caller)
 """The authenticated caller."""
-LEFT = web.RequestKey("left", RateLimitFields)
+RATE_LIMIT_HEADERS = web.RequestKey("left", ApiRateLimitHeaders)
 """The rate limit headers, if the API has charged the request itself."""
 
 
@@ -64,24 +64,24 @@ class ApiError(Exception):
         *,
         pointer: str | None = None,
         parameter: str | None = None,
-        more: Mapping[str, object] | None = None,
-        fields: Mapping[str, str] | None = None,
+        extra_fields: Mapping[str, object] | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__(message)
         self.status = status
         self.reason = reason
         self.message = message
-        self.fields = dict(fields or {})
-        self.members: dict[str, object] = {"status": status, "reason": reason, "message": message}
+        self.headers = dict(headers or {})
+        self.body_fields: dict[str, object] = {"status": status, "reason": reason, "message": message}
         if pointer is not None:
-            self.members["pointer"] = pointer
+            self.body_fields["pointer"] = pointer
         if parameter is not None:
-            self.members["parameter"] = parameter
-        self.members.update(more or {})
+            self.body_fields["parameter"] = parameter
+        self.body_fields.update(extra_fields or {})
 
-    def saying(self, message: str) -> "ApiError":
+    def with_message(self, message: str) -> "ApiError":
         """Replace the message, and return this error."""
-        self.message = self.members["message"] = message
+        self.message = self.body_fields["message"] = message
         return self
 
     def response(self, request_id: str) -> web.Response:
@@ -89,10 +89,10 @@ class ApiError(Exception):
 
         The body includes the request id, except for a 401, which is always identical.
         """
-        named = {} if self.status == 401 else {"request_id": request_id}
-        answer = json_response({"error": {**self.members, **named}}, status=self.status)
-        answer.headers.update(self.fields)
-        return answer
+        id_field = {} if self.status == 401 else {"request_id": request_id}
+        response = json_response({"error": {**self.body_fields, **id_field}}, status=self.status)
+        response.headers.update(self.headers)
+        return response
 
 
 def parameter(read: Callable[[str], T], text: str, name: str) -> T:
@@ -103,7 +103,7 @@ def parameter(read: Callable[[str], T], text: str, name: str) -> T:
         raise ApiError(400, "bad_parameter", str(error), parameter=name) from None
 
 
-Fault = tuple[str, str]
+BodyError = tuple[str, str]
 """A validation error: the field's JSON pointer (RFC 6901), or "" for the whole body, and
 a message.
 """
@@ -114,40 +114,40 @@ class BadBody(ApiError):
     are reported.
     """
 
-    def __init__(self, *faults: Fault, most: int = MAX_FAULTS) -> None:
-        pointer, sentence = faults[0]
-        told = [{"pointer": where, "message": why} for where, why in faults[:most]]
+    def __init__(self, *faults: BodyError, limit: int = MAX_BODY_ERRORS) -> None:
+        pointer, message = faults[0]
+        details = [{"pointer": location, "message": reason_text} for location, reason_text in faults[:limit]]
         super().__init__(
             400,
             "bad_body",
-            f"{pointer or 'the body'}: {sentence}",
+            f"{pointer or 'the body'}: {message}",
             pointer=pointer,
-            more={"errors": told} if len(told) > 1 else None,
+            extra_fields={"errors": details} if len(details) > 1 else None,
         )
         self.faults = faults
 
 
-class Faults:
+class BodyErrors:
     """Collects a body's validation errors, so that the client gets all of them at once.
 
     Parse each part inside a `with` block on this object, then call `raise_if_any`.
     """
 
     def __init__(self) -> None:
-        self._found: list[Fault] = []
+        self._errors: list[BodyError] = []
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: object, trace: object) -> bool:
         if isinstance(error, BadBody):
-            self._found += error.faults
+            self._errors += error.faults
         return isinstance(error, BadBody)
 
-    def tell(self) -> None:
+    def raise_if_any(self) -> None:
         """Raise BadBody if any errors were collected."""
-        if self._found:
-            raise BadBody(*self._found)
+        if self._errors:
+            raise BadBody(*self._errors)
 
 
 def unauthorized(challenge: str, *, sessions: bool = False) -> ApiError:
@@ -156,37 +156,37 @@ def unauthorized(challenge: str, *, sessions: bool = False) -> ApiError:
     `sessions`: the operation also accepts the sessions of users.
     """
     message = f"this operation requires a valid {'session or ' if sessions else ''}service token"
-    return ApiError(401, "unauthorized", message, fields={"WWW-Authenticate": challenge})
+    return ApiError(401, "unauthorized", message, headers={"WWW-Authenticate": challenge})
 
 
 @web.middleware
-async def answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
-    given = request.headers.get("X-Request-Id", "")
+async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    client_id = request.headers.get("X-Request-Id", "")
     request_id = (
-        given if is_request_id(given.encode(errors="surrogateescape")) else secrets.token_hex(16)
+        client_id if is_request_id(client_id.encode(errors="surrogateescape")) else secrets.token_hex(16)
     )
     request[REQUEST_ID] = request_id
-    response = await or_error(handler(request), request, request.path)
-    add_fields(response, request)
+    response = await catch_errors(handler(request), request, request.path)
+    add_standard_headers(response, request)
     return response
 
 
-async def or_error(
-    answering: Awaitable[web.StreamResponse], request: web.Request, path: str
+async def catch_errors(
+    pending: Awaitable[web.StreamResponse], request: web.Request, path: str
 ) -> web.StreamResponse:
     """Await a response, converting exceptions to error responses. `path` is used in messages."""
     request_id = request[REQUEST_ID]
     try:
-        return await answering
+        return await pending
     except ApiError as error:
         return error.response(request_id)
     except ChangeRefused as refused:
-        refusal = ApiError(refused.status, refused.reason, str(refused), more=refused.more)
+        refusal = ApiError(refused.status, refused.reason, str(refused), extra_fields=refused.extra_fields)
         return refusal.response(request_id)
     except web.HTTPMethodNotAllowed as error:
         allowed = error.headers["Allow"]
         message = f"method not allowed; {path} supports {allowed}"
-        refusal = ApiError(405, "method_not_allowed", message, fields={"Allow": allowed})
+        refusal = ApiError(405, "method_not_allowed", message, headers={"Allow": allowed})
         return refusal.response(request_id)
     except web.HTTPException as error:
         reason = "not_found" if error.status == 404 else "bad_request"
@@ -197,15 +197,15 @@ async def or_error(
         return ApiError(500, "internal_error", message).response(request_id)
 
 
-def add_fields(response: web.StreamResponse, request: web.Request) -> None:
+def add_standard_headers(response: web.StreamResponse, request: web.Request) -> None:
     """Add the standard response headers. For a stream, call this before it starts."""
     response.headers["X-Request-Id"] = request[REQUEST_ID]
-    if LEFT in request:
-        left = request[LEFT]
+    if RATE_LIMIT_HEADERS in request:
+        limits = request[RATE_LIMIT_HEADERS]
         # The data path uses this header to rate limit callers on the gateway's hostnames, and then
         # removes it.
-        response.headers["X-Smartgw-Caller"] = left.caller
-        response.headers.update(left.fields)
+        response.headers["X-Smartgw-Caller"] = limits.caller
+        response.headers.update(limits.headers)
     response.headers.setdefault("Cache-Control", "no-store")
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers["Server"] = "smartgw"
@@ -241,40 +241,40 @@ class Tags:
     `wildcard` is true for `*`. The tags keep their quotes.
     """
 
-    every: bool
+    wildcard: bool
     strong: frozenset[str]
     weak: frozenset[str]
 
 
-def tags(fields: Sequence[str]) -> Tags | None:
+def tags(headers: Sequence[str]) -> Tags | None:
     """Parse If-Match or If-None-Match. Return None if it is missing. Raises ValueError."""
-    if not fields:
+    if not headers:
         return None
-    text = ", ".join(fields).strip(" \t")
+    text = ", ".join(headers).strip(" \t")
     if text == "*":
-        return Tags(every=True, strong=frozenset(), weak=frozenset())
+        return Tags(wildcard=True, strong=frozenset(), weak=frozenset())
     strong: set[str] = set()
     weak: set[str] = set()
-    place = 0
-    while place < len(text):
-        found = _TAG.match(text, place)
-        if found is None:
+    position = 0
+    while position < len(text):
+        match = _TAG.match(text, position)
+        if match is None:
             raise ValueError('must be * or quoted entity tags, such as "5-18f"')
-        (weak if found[1] else strong).add(found[2])
-        place = found.end()
-    return Tags(every=False, strong=frozenset(strong), weak=frozenset(weak))
+        (weak if match[1] else strong).add(match[2])
+        position = match.end()
+    return Tags(wildcard=False, strong=frozenset(strong), weak=frozenset(weak))
 
 
-def holds(if_match: Tags | None, if_none_match: Tags | None, current: str | None) -> bool:
+def preconditions_hold(if_match: Tags | None, if_none_match: Tags | None, current: str | None) -> bool:
     """Return whether the preconditions allow a change.
 
     `current` is the current entity tag, without quotes. If-Match uses strong comparison (RFC 9110
     8.8.3.2), so a weak tag never matches.
     """
     tag = None if current is None else f'"{current}"'
-    if if_match is not None and (tag is None or not (if_match.every or tag in if_match.strong)):
+    if if_match is not None and (tag is None or not (if_match.wildcard or tag in if_match.strong)):
         return False
-    return if_none_match is None or not _named(if_none_match, tag)
+    return if_none_match is None or not _matches(if_none_match, tag)
 
 
 def unchanged(if_none_match: Tags | None, current: str) -> bool:
@@ -282,11 +282,11 @@ def unchanged(if_none_match: Tags | None, current: str) -> bool:
 
     This uses the weak comparison.
     """
-    return if_none_match is not None and _named(if_none_match, f'"{current}"')
+    return if_none_match is not None and _matches(if_none_match, f'"{current}"')
 
 
-def _named(some: Tags, tag: str | None) -> bool:
-    return tag is not None and (some.every or tag in some.strong or tag in some.weak)
+def _matches(candidates: Tags, tag: str | None) -> bool:
+    return tag is not None and (candidates.wildcard or tag in candidates.strong or tag in candidates.weak)
 
 
 def allow(
@@ -296,39 +296,39 @@ def allow(
 
     For another tenant's resource, raise `missing`, as if the resource did not exist.
     """
-    if not rights.sees(tenant):
+    if not rights.can_access(tenant):
         if tenant is None:
             message = "this operation requires a platform token, but your token is tenant-scoped"
             raise ApiError(403, "not_allowed", message)
         raise missing or unknown("tenant", tenant)
-    need(rights, right)
+    require_right(rights, right)
 
 
-def need(rights: ServiceRights, right: Right) -> None:
+def require_right(rights: ServiceRights, right: Right) -> None:
     """Raise ApiError unless a service has a permission."""
     if right not in rights.may:
-        has = ", ".join(sorted(rights.may)) or "none"
+        granted = ", ".join(sorted(rights.may)) or "none"
         raise ApiError(
             403,
             "not_allowed",
-            f"this operation requires the {right} permission; your token has {has}",
+            f"this operation requires the {right} permission; your token has {granted}",
         )
 
 
-def tenant_named(rights: ServiceRights, named: str | None) -> str | None:
+def resolve_tenant(rights: ServiceRights, requested: str | None) -> str | None:
     """Return the tenant for a write: the requested tenant, or else the service's only tenant.
 
     None stands for `default`. Raises ApiError if the service cannot access the tenant.
     """
-    if named is None and not rights.sees(DEFAULT_TENANT):
-        named = rights.only_tenant
-        if named is None and rights.tenants:
+    if requested is None and not rights.can_access(DEFAULT_TENANT):
+        requested = rights.only_tenant
+        if requested is None and rights.tenants:
             raise BadBody(
                 ("/tenant", f"is required; use one of {', '.join(sorted(rights.tenants))}")
             )
-    if not rights.sees(named or DEFAULT_TENANT):
-        raise unknown("tenant", named or DEFAULT_TENANT)
-    return named
+    if not rights.can_access(requested or DEFAULT_TENANT):
+        raise unknown("tenant", requested or DEFAULT_TENANT)
+    return requested
 
 
 def unknown(kind: str, name: str) -> ApiError:

@@ -24,16 +24,16 @@ from aiohttp.streams import EMPTY_PAYLOAD
 from aiohttp.web_protocol import RequestHandler
 from aiohttp.web_urldispatcher import MatchInfoError, UrlMappingMatchInfo
 
-from smartgw.base.fair_share import holder_of
+from smartgw.base.fair_share import connection_key
 from smartgw.base.os import descriptors
 from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder, write_private
 from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.control.api.application import Api
 from smartgw.control.api.authentication import Operator
 from smartgw.control.api.responses import ApiError
-from smartgw.transport.timeouts import Deadlines
-from smartgw_hosts.protocol.addresses import authority_of
-from smartgw_hosts.tasks import end
+from smartgw.transport.timeouts import DeadlineChecker
+from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.tasks import cancel_and_wait
 
 T = TypeVar("T")
 
@@ -41,68 +41,68 @@ T = TypeVar("T")
 class ConnectionTable(Generic[T]):
     """Limits the number of connections. A new connection may evict an idle connection."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._most_of_one = max(1, most - max(1, most // 4))
-        self._held: Counter[str] = Counter()
-        self._answering: dict[T, str] = {}
+    def __init__(self, max_connections: int) -> None:
+        self._max_connections = max_connections
+        self._max_per_client = max(1, max_connections - max(1, max_connections // 4))
+        self._per_client: Counter[str] = Counter()
+        self._busy: dict[T, str] = {}
         self._idle: dict[T, str] = {}
         """Maps idle connections to their client key, in the order in which they became idle."""
 
     def __len__(self) -> int:
-        return len(self._idle) + len(self._answering)
+        return len(self._idle) + len(self._busy)
 
-    def enter(self, one: T, address: str) -> tuple[bool, T | None]:
+    def add(self, connection: T, address: str) -> tuple[bool, T | None]:
         """Add a connection. Return whether it is accepted, and the connection to evict, if any."""
-        holder, gone = holder_of(address), None
-        if self._held[holder] >= self._most_of_one:
-            gone = next((other for other, its in self._idle.items() if its == holder), None)
-        elif len(self) >= self._most:
-            gone = next(iter(self._idle), None)
+        holder, evicted = connection_key(address), None
+        if self._per_client[holder] >= self._max_per_client:
+            evicted = next((other for other, other_holder in self._idle.items() if other_holder == holder), None)
+        elif len(self) >= self._max_connections:
+            evicted = next(iter(self._idle), None)
         else:
-            self._add(one, holder)
+            self._add(connection, holder)
             return True, None
-        if gone is None:
+        if evicted is None:
             return False, None
-        self.leave(gone)
-        self._add(one, holder)
-        return True, gone
+        self.remove(evicted)
+        self._add(connection, holder)
+        return True, evicted
 
-    def answer(self, one: T) -> None:
+    def mark_busy(self, connection: T) -> None:
         """Mark a connection as busy with a request."""
-        if one in self._idle:
-            self._answering[one] = self._idle.pop(one)
+        if connection in self._idle:
+            self._busy[connection] = self._idle.pop(connection)
 
-    def rest(self, one: T) -> None:
+    def mark_idle(self, connection: T) -> None:
         """Mark a connection as idle."""
-        if one in self._answering:
-            self._idle[one] = self._answering.pop(one)
+        if connection in self._busy:
+            self._idle[connection] = self._busy.pop(connection)
 
-    def leave(self, one: T) -> None:
+    def remove(self, connection: T) -> None:
         """Remove a closed connection. Unknown connections are ignored."""
-        holder = self._idle.pop(one, self._answering.pop(one, None))
+        holder = self._idle.pop(connection, self._busy.pop(connection, None))
         if holder is not None:
-            self._held[holder] -= 1
-            if not self._held[holder]:
-                del self._held[holder]
+            self._per_client[holder] -= 1
+            if not self._per_client[holder]:
+                del self._per_client[holder]
 
-    def _add(self, one: T, holder: str) -> None:
-        self._idle[one] = holder
-        self._held[holder] += 1
+    def _add(self, connection: T, holder: str) -> None:
+        self._idle[connection] = holder
+        self._per_client[holder] += 1
 
 
 # No operation has this many path segments, and aiohttp would do a lookup for each of thousands.
-_MOST_PARTS = 32
+_MAX_PATH_SEGMENTS = 32
 # Larger than the data path's limits, so that those limits are the effective ones.
-_MOST_LINE = 65_536
+_MAX_LINE_BYTES = 65_536
 # A method token (RFC 9110 5.6.2, 9.1). No legitimate method is longer than 32 characters.
 _METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
-_OF_OPERATIONS: Final = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"))
-_STAND_IN: Final = b"SEARCH"
+_OPERATION_METHODS: Final = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"))
+_PLACEHOLDER_METHOD: Final = b"SEARCH"
 """A method that the parser accepts but no operation uses."""
 
 
-_LOOK_SECONDS: Final = 1.0
+_CHECK_SECONDS: Final = 1.0
 """The interval between progress checks."""
 _DRAIN_SECONDS: Final = 2.0
 """How long keep-alive connections may still send a request after a handover."""
@@ -115,16 +115,16 @@ class Runner(web.AppRunner):
     """
 
     def __init__(
-        self, application: web.Application, waits: TimeoutsConfig, most: int | None = None
+        self, application: web.Application, timeouts: TimeoutsConfig, max_connections: int | None = None
     ) -> None:
-        self._waits = waits
-        self._most = most
+        self._timeouts = timeouts
+        self._max_connections = max_connections
         super().__init__(
             application,
             access_log=None,
             shutdown_timeout=1.0,
-            max_line_size=_MOST_LINE,
-            max_field_size=_MOST_LINE,
+            max_line_size=_MAX_LINE_BYTES,
+            max_field_size=_MAX_LINE_BYTES,
             # No operation accepts an encoded body, and invalid compressed data must not raise an
             # error.
             auto_decompress=False,
@@ -135,14 +135,14 @@ class Runner(web.AppRunner):
     async def _make_server(self) -> web.Server:
         server = await super()._make_server()
         server.__class__ = _Server
-        cast(_Server, server).attend(self._waits, self._most)
+        cast(_Server, server).start_monitoring(self._timeouts, self._max_connections)
         return server
 
-    def configure(self, waits: TimeoutsConfig) -> None:
+    def configure(self, timeouts: TimeoutsConfig) -> None:
         """Change the timeouts."""
-        self._waits = waits
+        self._timeouts = timeouts
         if self.server is not None:
-            cast(_Server, self.server).configure(waits)
+            cast(_Server, self.server).configure(timeouts)
 
     async def drain(self) -> None:
         """Close open connections gracefully, without dropping a request."""
@@ -159,10 +159,10 @@ class Runner(web.AppRunner):
 
 
 async def serve_on(
-    application: web.Application, sock: socket.socket, waits: TimeoutsConfig, most: int
+    application: web.Application, sock: socket.socket, timeouts: TimeoutsConfig, max_connections: int
 ) -> Runner:
     """Serve an application on a bound socket. `cleanup()` stops it and leaves the socket open."""
-    runner = Runner(application, waits, most)
+    runner = Runner(application, timeouts, max_connections)
     await runner.setup()
     await web.SockSite(runner, sock.dup()).start()
     return runner
@@ -170,7 +170,7 @@ async def serve_on(
 
 class _Router(web.UrlDispatcher):
     async def resolve(self, request: web.Request) -> UrlMappingMatchInfo:
-        if request.rel_url.raw_path.count("/") > _MOST_PARTS:
+        if request.rel_url.raw_path.count("/") > _MAX_PATH_SEGMENTS:
             return MatchInfoError(web.HTTPNotFound())
         return await super().resolve(request)
 
@@ -178,28 +178,28 @@ class _Router(web.UrlDispatcher):
 class _Server(web.Server):
     """An aiohttp server with timeouts (`watch`) and a connection limit (`table`)."""
 
-    waits: TimeoutsConfig
-    watch: Deadlines
+    timeouts: TimeoutsConfig
+    watch: DeadlineChecker
     table: "ConnectionTable[_Connection] | None"
     draining = False
 
-    def attend(self, waits: TimeoutsConfig, most: int | None) -> None:
+    def start_monitoring(self, timeouts: TimeoutsConfig, max_connections: int | None) -> None:
         """Start enforcing timeouts and the connection limit."""
-        self.watch = Deadlines(self._loop, _LOOK_SECONDS)
-        self.table = None if most is None else ConnectionTable(most)
-        self.configure(waits)
+        self.watch = DeadlineChecker(self._loop, _CHECK_SECONDS)
+        self.table = None if max_connections is None else ConnectionTable(max_connections)
+        self.configure(timeouts)
         self.watch.start()
 
-    def configure(self, waits: TimeoutsConfig) -> None:
+    def configure(self, timeouts: TimeoutsConfig) -> None:
         """Change the timeouts."""
-        self.waits = waits
+        self.timeouts = timeouts
         shortest = min(
-            waits.request_headers,
-            waits.request_body_idle,
-            waits.keepalive,
-            waits.response_body_idle,
+            timeouts.request_headers,
+            timeouts.request_body_idle,
+            timeouts.keepalive,
+            timeouts.response_body_idle,
         )
-        self.watch.configure(min(_LOOK_SECONDS, shortest))
+        self.watch.configure(min(_CHECK_SECONDS, shortest))
 
     def __call__(self) -> RequestHandler:
         return _Connection(self, loop=self._loop, **self._kwargs)
@@ -220,45 +220,45 @@ class _Server(web.Server):
 class _Connection(RequestHandler):
     """An API connection. `deadline` is the time of its next progress check."""
 
-    __slots__ = ("_begun", "_heard", "_moved", "_served", "_server", "_unsent", "_wire", "deadline")
+    __slots__ = ("_head_started", "_last_read_at", "_last_write_at", "_active_request", "_server", "_unsent", "_socket_transport", "deadline")
 
-    _wire: Transport
+    _socket_transport: Transport
 
     def __init__(self, server: _Server, **options: Any) -> None:
         super().__init__(server, **options)
         self._server = server
-        self._served: web.BaseRequest | None = None
-        self._begun = False  # Part of a request head has arrived.
-        self._heard = self._moved = self.deadline = 0.0
+        self._active_request: web.BaseRequest | None = None
+        self._head_started = False  # Part of a request head has arrived.
+        self._last_read_at = self._last_write_at = self.deadline = 0.0
         self._unsent = 0
 
     def connection_made(self, transport: BaseTransport) -> None:
         super().connection_made(transport)
-        server, self._wire = self._server, cast(Transport, transport)
-        self._heard = self._loop.time()
-        self.deadline = self._heard + server.waits.request_headers
+        server, self._socket_transport = self._server, cast(Transport, transport)
+        self._last_read_at = self._loop.time()
+        self.deadline = self._last_read_at + server.timeouts.request_headers
         server.watch.add(self)
         if server.table is not None:
-            may_stay, gone = server.table.enter(self, str((self.peername or "-")[0]))
-            if gone is not None:
-                gone.end()
-            if not may_stay:
-                self.end()
+            accepted, evicted = server.table.add(self, str((self.peername or "-")[0]))
+            if evicted is not None:
+                evicted.abort()
+            if not accepted:
+                self.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._server.watch.discard(self)
         if self._server.table is not None:
-            self._server.table.leave(self)
+            self._server.table.remove(self)
         super().connection_lost(exc)
 
-    def end(self) -> None:
+    def abort(self) -> None:
         """Abort the connection. Unsent data is lost."""
         self._server.watch.discard(self)
         self.force_close()
-        self._wire.abort()
+        self._socket_transport.abort()
 
     def close_if_idle(self) -> None:
-        if self._served is None and not self._begun:
+        if self._active_request is None and not self._head_started:
             self.force_close()
 
     async def finish_response(
@@ -270,28 +270,28 @@ class _Connection(RequestHandler):
 
     def expire(self, now: float) -> None:
         """Abort the connection if its request or its response makes no progress."""
-        request, waits = self._served, self._server.waits
-        unsent = self._wire.get_write_buffer_size()
+        request, timeouts = self._active_request, self._server.timeouts
+        unsent = self._socket_transport.get_write_buffer_size()
         if unsent != self._unsent:
             self._unsent = unsent
-            self._moved = now
-        taking = unsent > 0 and now < self._moved + waits.response_body_idle
+            self._last_write_at = now
+        client_reading = unsent > 0 and now < self._last_write_at + timeouts.response_body_idle
         if request is None:
-            over, whole = not taking, False
+            timed_out, complete = not client_reading, False
         else:
-            whole = request.content.is_eof()
-            silent = not whole and now >= self._heard + waits.request_body_idle
-            over = silent or (unsent > 0 and not taking)
-        if over:
-            self.end()
+            complete = request.content.is_eof()
+            stalled = not complete and now >= self._last_read_at + timeouts.request_body_idle
+            timed_out = stalled or (unsent > 0 and not client_reading)
+        if timed_out:
+            self.abort()
         else:
-            self._look_again(whole=whole)
+            self._schedule_check(complete=complete)
 
-    def _look_again(self, *, whole: bool) -> None:
-        self.deadline = self._loop.time() + _LOOK_SECONDS
-        if whole and self._server.table is not None:
+    def _schedule_check(self, *, complete: bool) -> None:
+        self.deadline = self._loop.time() + _CHECK_SECONDS
+        if complete and self._server.table is not None:
             # Until the request is complete, the connection can be evicted as if it were idle.
-            self._server.table.answer(self)
+            self._server.table.mark_busy(self)
 
     async def _handle_request(
         self,
@@ -299,49 +299,49 @@ class _Connection(RequestHandler):
         start_time: float | None,
         request_handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
     ) -> tuple[web.StreamResponse, bool]:
-        self._served = request
-        self._moved = self._loop.time()
-        self._look_again(whole=request.content.is_eof())
+        self._active_request = request
+        self._last_write_at = self._loop.time()
+        self._schedule_check(complete=request.content.is_eof())
         try:
             return await super()._handle_request(request, start_time, request_handler)
         finally:
-            self._served = None
-            self._begun = False
-            self.deadline = self._loop.time() + self._server.waits.keepalive
+            self._active_request = None
+            self._head_started = False
+            self.deadline = self._loop.time() + self._server.timeouts.keepalive
             if self._server.table is not None:
-                self._server.table.rest(self)
+                self._server.table.mark_idle(self)
 
     def data_received(self, data: bytes) -> None:
-        self._heard = self._loop.time()
-        if self._served is None and not self._begun:
-            self._begun = True
-            self.deadline = self._heard + self._server.waits.request_headers
+        self._last_read_at = self._loop.time()
+        if self._active_request is None and not self._head_started:
+            self._head_started = True
+            self.deadline = self._last_read_at + self._server.timeouts.request_headers
         super().data_received(data)
         if self._messages and isinstance(
             getattr(self._messages[-1][0], "exc", None), BadHttpMethod
         ):
-            found = self._of_another_method(data)
-            if found is not None:
-                self._messages[-1] = (found, EMPTY_PAYLOAD)
+            message = self._parse_unknown_method(data)
+            if message is not None:
+                self._messages[-1] = (message, EMPTY_PAYLOAD)
 
-    def _of_another_method(self, data: bytes) -> RawRequestMessage | None:
+    def _parse_unknown_method(self, data: bytes) -> RawRequestMessage | None:
         """Parse a request that is valid except for its unknown method, or return None.
 
         No operation has that method, so the request has no effect. The connection closes afterward.
         """
         method, end = _METHOD.match(data), data.find(b"\r\n\r\n")
-        if method is None or end < 0 or method[1].decode() in _OF_OPERATIONS:
+        if method is None or end < 0 or method[1].decode() in _OPERATION_METHODS:
             return None
         parser = HttpRequestParser(
             BaseProtocol(self._loop),
             self._loop,
-            _MOST_LINE,
-            max_line_size=_MOST_LINE,
-            max_field_size=_MOST_LINE,
+            _MAX_LINE_BYTES,
+            max_line_size=_MAX_LINE_BYTES,
+            max_field_size=_MAX_LINE_BYTES,
             max_headers=self.max_headers,
         )
         try:
-            messages, _, _ = parser.feed_data(_STAND_IN + data[method.end(1) : end + 4])
+            messages, _, _ = parser.feed_data(_PLACEHOLDER_METHOD + data[method.end(1) : end + 4])
         except HttpProcessingError:
             return None
         if not messages:
@@ -369,7 +369,7 @@ class _Connection(RequestHandler):
         return response
 
 
-_OLD_SECONDS = 5.0
+_OLD_SOCKET_GRACE_SECONDS = 5.0
 
 
 class ApiListeners:
@@ -382,9 +382,9 @@ class ApiListeners:
     """
 
     def __init__(
-        self, api: Api, operator: Operator, host: str, state: Path | None, waits: TimeoutsConfig
+        self, api: Api, operator: Operator, host: str, state: Path | None, timeouts: TimeoutsConfig
     ) -> None:
-        self._waits = waits
+        self._timeouts = timeouts
         self._api = api
         self._operator = operator
         self._host = host
@@ -394,31 +394,31 @@ class ApiListeners:
         self._control: bool | None = None
         self._path = ""
         self._numbers = count()
-        self._ending: set[asyncio.Task[None]] = set()
+        self._cleanup_tasks: set[asyncio.Task[None]] = set()
         self._draining: asyncio.Task[None] | None = None
         self._folder: ScratchFolder | None = None
 
     async def open_internal(self, sock: socket.socket) -> None:
         """Start the internal listener on a bound socket, which remains open after `close`."""
         self.write_token(sock)
-        api, most = self._api.internal(self._host), descriptors.auxiliary()
-        self._internal = await serve_on(api, sock, self._waits, most)
+        api, max_connections = self._api.internal(self._host), descriptors.auxiliary_file_limit()
+        self._internal = await serve_on(api, sock, self._timeouts, max_connections)
 
     def write_token(self, sock: socket.socket) -> None:
         """Write the operator's token file for the internal listener on this socket."""
-        own = self._own_folder()
-        folders = [own] if self._state is None else [self._state, own]
-        address = authority_of(*sock.getsockname()[:2])
+        scratch_dir = self._scratch_dir()
+        folders = [scratch_dir] if self._state is None else [self._state, scratch_dir]
+        address = format_authority(*sock.getsockname()[:2])
         self._operator.write(folders, address)
         with contextlib.suppress(OSError):  # commands then need --endpoint
-            write_private(own / ENDPOINT_FILE, f"{address} {self._api.installation_id}\n")
+            write_private(scratch_dir / ENDPOINT_FILE, f"{address} {self._api.installation_id}\n")
 
-    def configure(self, waits: TimeoutsConfig) -> None:
+    def configure(self, timeouts: TimeoutsConfig) -> None:
         """Change the timeouts."""
-        self._waits = waits
+        self._timeouts = timeouts
         for runner in (self._internal, self._public):
             if runner is not None:
-                runner.configure(waits)
+                runner.configure(timeouts)
 
     async def close_internal(self) -> None:
         """Stop accepting on the internal listener. Requests in progress still complete."""
@@ -437,11 +437,11 @@ class ApiListeners:
         """Start the Unix socket for the data path if necessary, and return its path."""
         if self._control != control:
             if self._public is not None:
-                self._ending.add(asyncio.create_task(self._end_later(self._public)))
-            self._public = Runner(self._api.public(control=control), self._waits)
+                self._cleanup_tasks.add(asyncio.create_task(self._cleanup_later(self._public)))
+            self._public = Runner(self._api.public(control=control), self._timeouts)
             await self._public.setup()
             # Use a new path, so that the old socket keeps serving until the data path has switched.
-            self._path = str(self._own_folder() / f"api-{next(self._numbers)}.sock")
+            self._path = str(self._scratch_dir() / f"api-{next(self._numbers)}.sock")
             await web.UnixSite(self._public, self._path).start()
             self._control = control
         return self._path
@@ -449,21 +449,21 @@ class ApiListeners:
     async def close(self) -> None:
         """Stop both listeners."""
         self._operator.remove()
-        await end(*self._ending)
+        await cancel_and_wait(*self._cleanup_tasks)
         for runner in (self._internal, self._public):
             if runner is not None:
                 await runner.cleanup()
         if self._folder is not None:
             self._folder.remove()
 
-    async def _end_later(self, runner: Runner) -> None:
+    async def _cleanup_later(self, runner: Runner) -> None:
         """Stop the pre-reload application once the data path has had time to switch."""
         try:
-            await asyncio.sleep(_OLD_SECONDS)
+            await asyncio.sleep(_OLD_SOCKET_GRACE_SECONDS)
         finally:
             await runner.cleanup()
 
-    def _own_folder(self) -> Path:
+    def _scratch_dir(self) -> Path:
         if self._folder is None:
             self._folder = ScratchFolder()
         return self._folder.path

@@ -10,9 +10,9 @@ from typing import Any, Final, Literal
 from aiohttp import web
 from pydantic import ConfigDict, Field, ValidationError
 
-from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.base.telemetry import metrics
-from smartgw.base.telemetry.failed_requests import WrongRequest
+from smartgw.base.telemetry.failed_requests import FailedRequest
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.traffic_counts import median_ms
 from smartgw.control.api.models import MAX_PAGE, Model, Time
@@ -29,15 +29,15 @@ from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
 from smartgw.control.feature import problem_types
 from smartgw.control.health.heartbeat import (
-    FORGOTTEN,
+    FORGET_SECONDS,
     MAX_GATEWAYS,
     Count,
     Name,
     Presence,
-    Reported,
+    ReportModel,
     SharedProblem,
 )
-from smartgw.control.health.traffic import STEP
+from smartgw.control.health.traffic import STEP_SECONDS
 
 
 class Alive(Model):
@@ -273,7 +273,7 @@ MAX_ABSENT: Final = 200
 """The maximum number of silent or stopped gateways listed in a summary."""
 
 
-class RedisUse(Reported):
+class RedisUse(ReportModel):
     """Where a gateway counts rate limits and budgets."""
 
     kind: Name = Field(examples=["single"], description="`memory` without Redis.")
@@ -281,7 +281,7 @@ class RedisUse(Reported):
     available: bool = Field(examples=[True])
 
 
-class GatewayFigures(Reported):
+class GatewayFigures(ReportModel):
     """A gateway's current statistics."""
 
     missing: list[str] = Field(
@@ -342,22 +342,22 @@ class Installation(Model):
     gateways: list[InstalledGateway]
 
 
-class _Absent(Reported):
+class _AbsentGateway(ReportModel):
     """A gateway that has stopped reporting, and is unknown to gateways that started later."""
 
     cluster: Name
     gateway: Name
     release: Name
-    seconds: float = Field(ge=0, le=2 * FORGOTTEN)
+    seconds: float = Field(ge=0, le=2 * FORGET_SECONDS)
     stopped: bool
 
 
-class _Summary(Reported):
+class _Summary(ReportModel):
     """The summary that each gateway contributes to the installation overview."""
 
     state: GatewayState
     figures: GatewayFigures
-    absent: list[_Absent] = Field(max_length=MAX_ABSENT)
+    absent: list[_AbsentGateway] = Field(max_length=MAX_ABSENT)
 
 
 class InstallationApi(Endpoints, tag="gateway"):
@@ -369,22 +369,22 @@ class InstallationApi(Endpoints, tag="gateway"):
         self._gateway = gateway
         self._relay = relay
         self._status = status
-        relay.offer(self.operations["read_installation"], self._summarize)
+        relay.register(self.operations["read_installation"], self._summarize)
 
     async def _summarize(self, call: ReadCall) -> Reply:
         return Reply(self._summary(await self._status()).model_dump())
 
     def _summary(self, status: Mapping[str, Any]) -> _Summary:
         absent = [
-            _Absent(
-                cluster=one.report.cluster,
-                gateway=one.report.gateway,
-                release=one.report.version,
-                seconds=min(one.seconds, FORGOTTEN),
-                stopped=one.report.leaving,
+            _AbsentGateway(
+                cluster=item.report.cluster,
+                gateway=item.report.gateway,
+                release=item.report.version,
+                seconds=min(item.seconds, FORGET_SECONDS),
+                stopped=item.report.leaving,
             )
-            for one in self._gateway.heartbeat.presence()
-            if (one.silent or one.report.leaving) and not one.report.tenants
+            for item in self._gateway.heartbeat.presence()
+            if (item.silent or item.report.leaving) and not item.report.tenants
         ]
         state: GatewayState = "ready"
         if status["gateway"].get("phase", "serving") != "serving":
@@ -402,25 +402,25 @@ class InstallationApi(Endpoints, tag="gateway"):
         heartbeat = self._gateway.heartbeat
         summaries: dict[str, _Summary] = {}
         for name, body in (
-            await self._relay.survey(self.operations["read_installation"], {})
+            await self._relay.query_all(self.operations["read_installation"], {})
         ).items():
             try:
                 summaries[name] = _Summary.model_validate(body)
             except ValidationError:
                 continue
         status = await self._status()
-        own = status["gateway"]
+        gateway_status = status["gateway"]
         own_name = self._relay.own_name
         summary = self._summary(status)
         now = time.time()
         rows = {
             own_name: InstalledGateway(
-                cluster=own["cluster"],
-                gateway=own["id"],
+                cluster=gateway_status["cluster"],
+                gateway=gateway_status["id"],
                 state=summary.state,
                 last_seen=rfc3339(now),
                 last_seen_seconds=0.0,
-                release=own.get("version", ""),
+                release=gateway_status.get("version", ""),
                 remote=bool(self._gateway.settings.state.sources),
                 stats=summary.figures,
             )
@@ -428,12 +428,12 @@ class InstallationApi(Endpoints, tag="gateway"):
         for presence in heartbeat.presence():
             name = presence.report.name
             rows[name] = _row(presence, summaries.get(name), now, connected=heartbeat.connected)
-        for absent in (one for summary in summaries.values() for one in summary.absent):
+        for absent in (item for summary in summaries.values() for item in summary.absent):
             if len(rows) < 2 * MAX_GATEWAYS:
                 rows.setdefault(f"{absent.cluster}/{absent.gateway}", _absent_row(absent, now))
         clusters = [
-            InstalledCluster(id=one["id"], state=one["state"], addresses=len(one["gateways"]))
-            for one in (status.get("peers") or {}).get("clusters", ())
+            InstalledCluster(id=item["id"], state=item["state"], addresses=len(item["gateways"]))
+            for item in (status.get("peers") or {}).get("clusters", ())
         ]
         return Reply(
             Installation(
@@ -497,7 +497,7 @@ def _state(presence: Presence, *, connected: bool) -> GatewayState:
     return "not_ready" if report.mode == "starting" else "ready"
 
 
-def _absent_row(absent: _Absent, now: float) -> InstalledGateway:
+def _absent_row(absent: _AbsentGateway, now: float) -> InstalledGateway:
     return InstalledGateway(
         cluster=absent.cluster,
         gateway=absent.gateway,
@@ -513,7 +513,7 @@ def _absent_row(absent: _Absent, now: float) -> InstalledGateway:
 RUNBOOK = "docs/runbooks.md"
 
 
-class Observed(Endpoints, tag="health"):
+class HealthApi(Endpoints, tag="health"):
     """Health, metrics and status."""
 
     def __init__(self, gateway: Context, relay: Relay) -> None:
@@ -609,13 +609,13 @@ class Observed(Endpoints, tag="health"):
             "Peak resident memory of this process.",
             usage.ru_maxrss * 1024,
         )
-        present = (
-            one.problem for one in self._gateway.monitor.history.courses if one.ended is None
+        active = (
+            item.problem for item in self._gateway.monitor.history.tracked if item.ended is None
         )
         counts = Counter(
-            {(one.id, one.severity): 0 for one in problem_types(self._gateway.features)}
+            {(item.id, item.severity): 0 for item in problem_types(self._gateway.features)}
         )
-        counts.update((problem.id, problem.severity) for problem in present)
+        counts.update((problem.id, problem.severity) for problem in active)
         yield Family(
             "smartgw_problems",
             "Active problems on this gateway.",
@@ -661,7 +661,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
         """
         now = time.time()
         return Reply(
-            {"problems": [problem_json(one, now) for one in self._gateway.heartbeat.problems()]}
+            {"problems": [problem_json(item, now) for item in self._gateway.heartbeat.problems()]}
         )
 
     @endpoint(
@@ -677,7 +677,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
         """
         text = query.match.lower()
         after = self._gateway.changes.events.after(query.after)
-        found = [event for event in after if text in event.text.lower()]
+        matches = [event for event in after if text in event.text.lower()]
         return Reply(
             {
                 "events": [
@@ -687,9 +687,9 @@ class ProblemsApi(Endpoints, tag="gateway"):
                         "kind": event.kind.value,
                         "text": event.text,
                     }
-                    for event in found[-query.last :]
+                    for event in matches[-query.last :]
                 ],
-                "found": len(found),
+                "found": len(matches),
             }
         )
 
@@ -725,7 +725,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
                     }
                     for host_id, host in sorted(minute.hosts.items())
                 ],
-                "history": self._steps(traffic.history.of(app_id, call.query.host)),
+                "history": self._steps(traffic.history.for_app(app_id, call.query.host)),
             }
         )
 
@@ -735,13 +735,13 @@ class ProblemsApi(Endpoints, tag="gateway"):
 
         Returns a time series of requests, failures and latency over the last hour.
         """
-        history = self._gateway.monitor.traffic.history.of_gateway()
+        history = self._gateway.monitor.traffic.history.for_gateway()
         gateway = self._gateway.settings.gateway
         return Reply({"gateway": gateway, "history": self._steps(history)})
 
     def _steps(self, history: dict[str, Any]) -> dict[str, Any]:
         ended = self._gateway.monitor.traffic.ended + time.time() - time.monotonic()
-        return {"end_time": rfc3339(ended), "step_seconds": STEP, **history}
+        return {"end_time": rfc3339(ended), "step_seconds": STEP_SECONDS, **history}
 
     @endpoint(
         "GET",
@@ -759,10 +759,10 @@ class ProblemsApi(Endpoints, tag="gateway"):
             query.limit, request_id=query.id, app_id=query.app, host_id=query.host
         )
         offset = time.time() - time.monotonic()
-        return Reply({"requests": [_request_json(one, offset) for one in found]})
+        return Reply({"requests": [_request_json(item, offset) for item in found]})
 
 
-def _request_json(request: WrongRequest, offset: float) -> dict[str, Any]:
+def _request_json(request: FailedRequest, offset: float) -> dict[str, Any]:
     """Return a request as JSON. `offset` converts monotonic times to Unix seconds."""
     match request.kind:
         case "app_error":
@@ -770,7 +770,7 @@ def _request_json(request: WrongRequest, offset: float) -> dict[str, Any]:
         case "slow":
             message = "The response took more than a second."
         case reason:
-            message = ANSWERS[Reason(reason)].text
+            message = ERROR_SPECS[Reason(reason)].text
     if request.cause:
         message += f" Cause: {request.cause}."
     return {

@@ -14,21 +14,21 @@ from smartgw.control.health.events import EventKind, EventLog
 from smartgw.control.health.heartbeat import (
     MAX_BYTES,
     Line,
-    Moment,
+    UnixTime,
     Name,
-    Reported,
-    opened,
+    ReportModel,
+    verify_message,
     subject_of,
 )
 from smartgw_hosts.protocol.identity import PublicKey
 
 CONTEXT: Final = b"smartgw/change/v1"
 MAX_CHANGES: Final = 1000
-MAX_KEPT: Final = 8 << 20
+MAX_RETAINED_BYTES: Final = 8 << 20
 """The maximum total size of the retained changes. The oldest are evicted first."""
 
 
-class ReportedChange(Reported):
+class ReportedChange(ReportModel):
     """A change made through the API.
 
     Attributes:
@@ -42,7 +42,7 @@ class ReportedChange(Reported):
 
     gateway: Name
     cluster: Name
-    time: Moment
+    time: UnixTime
     request_id: Name
     author: Name
     action: Name
@@ -64,7 +64,7 @@ class ReportedChange(Reported):
 
 def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> ReportedChange | None:
     """Decode and verify a change message, or return None if it is invalid."""
-    data = opened(CONTEXT, payload, keys)
+    data = verify_message(CONTEXT, payload, keys)
     try:
         change = None if data is None else ReportedChange.model_validate_json(data)
     except ValidationError:
@@ -84,54 +84,54 @@ class ChangeLog:
 
     def __init__(self) -> None:
         self.events = EventLog()
-        self.tell: Callable[[bytes], None] = lambda data: None
-        self._kept: deque[tuple[int, ReportedChange]] = deque()
+        self.publish: Callable[[bytes], None] = lambda data: None
+        self._changes: deque[tuple[int, ReportedChange]] = deque()
         self._size = 0
 
-    def note(self, change: ReportedChange) -> None:
+    def record(self, change: ReportedChange) -> None:
         """Record and publish a change made on this gateway."""
         data = change.encode()
-        self._keep(ReportedChange.model_validate_json(data), len(data))
-        self.events.note(EventKind.CHANGE, change.subject, f"{change.action} by {change.author}")
-        self.tell(data)
+        self._append(ReportedChange.model_validate_json(data), len(data))
+        self.events.record(EventKind.CHANGE, change.subject, f"{change.action} by {change.author}")
+        self.publish(data)
 
-    def heard(self, change: ReportedChange, size: int) -> None:
+    def record_remote(self, change: ReportedChange, size: int) -> None:
         """Record a change made on another gateway. `size` is the message size in bytes."""
-        self._keep(change, size)
-        what = f"{change.action} by {change.author} at {change.gateway}"
-        self.events.note(EventKind.REPLICATED_CHANGE, change.subject, what)
+        self._append(change, size)
+        description = f"{change.action} by {change.author} at {change.gateway}"
+        self.events.record(EventKind.REPLICATED_CHANGE, change.subject, description)
 
-    def add_past(self, changes: Sequence[ReportedChange]) -> None:
+    def backfill(self, changes: Sequence[ReportedChange]) -> None:
         """Backfill earlier changes that this gateway missed."""
-        known = {change.request_id for _, change in self._kept}
-        missed = ((len(one.encode()), one) for one in changes if one.request_id not in known)
-        merged = sorted((*missed, *self._kept), key=lambda pair: pair[1].time)
-        self._kept = deque()
+        known = {change.request_id for _, change in self._changes}
+        missed = ((len(past.encode()), past) for past in changes if past.request_id not in known)
+        merged = sorted((*missed, *self._changes), key=lambda pair: pair[1].time)
+        self._changes = deque()
         self._size = 0
         for size, change in merged:
-            self._keep(change, size)
+            self._append(change, size)
 
-    def _keep(self, change: ReportedChange, size: int) -> None:
-        self._kept.append((size, change))
+    def _append(self, change: ReportedChange, size: int) -> None:
+        self._changes.append((size, change))
         self._size += size
-        while len(self._kept) > MAX_CHANGES or self._size > MAX_KEPT:
-            self._size -= self._kept.popleft()[0]
+        while len(self._changes) > MAX_CHANGES or self._size > MAX_RETAINED_BYTES:
+            self._size -= self._changes.popleft()[0]
 
-    def find(self, text: str, most: int) -> tuple[list[ReportedChange], int]:
+    def find(self, text: str, limit: int) -> tuple[list[ReportedChange], int]:
         """Return the newest changes that contain `text`, and the total number of matches."""
-        sought = text.casefold()
-        found = [
+        needle = text.casefold()
+        matches = [
             change
-            for _, change in reversed(self._kept)
-            if sought
+            for _, change in reversed(self._changes)
+            if needle
             in f"{change.subject} {change.action} {change.author} {change.note}".casefold()
         ]
-        return [*islice(found, most)], len(found)
+        return [*islice(matches, limit)], len(matches)
 
     def authors(self) -> dict[int, str]:
         """Return the author of each retained shared state change, by generation."""
-        return {change.generation: change.author for _, change in self._kept if change.generation}
+        return {change.generation: change.author for _, change in self._changes if change.generation}
 
-    def of_request(self, request_id: str) -> list[ReportedChange]:
+    def for_request(self, request_id: str) -> list[ReportedChange]:
         """Return the changes that a request made, the oldest first."""
-        return [change for _, change in self._kept if change.request_id == request_id]
+        return [change for _, change in self._changes if change.request_id == request_id]

@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Final
 
 MAX_EVENTS: Final = 1000
-SHOWN: Final = 5
+MAX_LISTED_SUBJECTS: Final = 5
 """The maximum number of subjects listed in an event. Identical events within a second
 are merged.
 """
@@ -40,33 +40,33 @@ class EventLog:
 
     def __init__(self) -> None:
         self._events: deque[OperatorEvent] = deque(maxlen=MAX_EVENTS)
-        self._waiting: dict[tuple[EventKind, str], dict[str, None]] = {}
+        self._pending: dict[tuple[EventKind, str], dict[str, None]] = {}
         self._last = 0
 
-    def note(self, kind: EventKind, subject: str, what: str) -> None:
+    def record(self, kind: EventKind, subject: str, description: str) -> None:
         """Record an occurrence for a subject, such as "healthy (verified)"."""
-        if len(self._waiting) < MAX_EVENTS:
-            self._waiting.setdefault((kind, what), {})[subject] = None
+        if len(self._pending) < MAX_EVENTS:
+            self._pending.setdefault((kind, description), {})[subject] = None
 
     def flush(self, now: float) -> list[OperatorEvent]:
         """Return the events since the last call."""
-        waiting, self._waiting = self._waiting, {}
-        made = []
-        for (kind, what), subjects in waiting.items():
+        pending, self._pending = self._pending, {}
+        events = []
+        for (kind, description), subjects in pending.items():
             # Derive the number from the clock, so that followers miss no events across a restart.
             self._last = max(self._last + 1, int(now * 1000))
-            made.append(OperatorEvent(self._last, now, kind, f"{named(subjects)}: {what}"))
-        self._events.extend(made)
-        return made
+            events.append(OperatorEvent(self._last, now, kind, f"{summarize_names(subjects)}: {description}"))
+        self._events.extend(events)
+        return events
 
     def after(self, number: int) -> Sequence[OperatorEvent]:
         """Return the events after this number, oldest first."""
         return [event for event in self._events if event.number > number]
 
 
-def named(names: Iterable[str], most: int = SHOWN) -> str:
+def summarize_names(names: Iterable[str], limit: int = MAX_LISTED_SUBJECTS) -> str:
     """Format names as a short list, such as "a, b and 3 more"."""
-    shown = list(names)
-    if len(shown) <= most:
-        return ", ".join(shown)
-    return f"{', '.join(shown[:most])} and {len(shown) - most} more"
+    listed = list(names)
+    if len(listed) <= limit:
+        return ", ".join(listed)
+    return f"{', '.join(listed[:limit])} and {len(listed) - limit} more"

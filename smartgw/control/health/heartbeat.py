@@ -11,14 +11,14 @@ from typing import Annotated, Final
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from smartgw.base.telemetry.problem import (
-    PartFault,
+    Finding,
     Severity,
     Subject,
     SubjectKind,
-    same_problems,
+    group_by_problem,
     urgency,
 )
-from smartgw.control.health.history import Course
+from smartgw.control.health.history import TrackedProblem
 from smartgw.control.health.problems import GATEWAY_NOT_REPORTING, GATEWAY_OUTDATED
 from smartgw.state.disk.bundle import BundleScope
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
@@ -30,15 +30,15 @@ CONTEXT: Final = b"smartgw/report/v1"
 REPORT_SECONDS: Final = 10.0
 HEARTBEAT_SECONDS: Final = 5.0
 """Seconds between two reports over NATS. Remote gateways report every `REPORT_SECONDS`."""
-MISSING: Final = 15.0
+MISSING_SECONDS: Final = 15.0
 """Seconds without a report after which a gateway on NATS is shown as silent."""
-SILENT: Final = 60.0
+SILENT_SECONDS: Final = 60.0
 """Seconds without a report after which changes and rollouts no longer wait for a gateway."""
-PLACES_SECONDS: Final = 25.0
+REPLICA_TTL_SECONDS: Final = 25.0
 """How long hosts keep their tunnels to a gateway after its last report (13.6)."""
-OUTDATED: Final = 9.0
+OUTDATED_SECONDS: Final = 9.0
 """Seconds allowed for a change to reach a gateway before it is considered outdated."""
-FORGOTTEN: Final = 3600.0
+FORGET_SECONDS: Final = 3600.0
 """A gateway that has not reported for this many seconds is assumed to have been removed."""
 MAX_BYTES: Final = 60_000
 """Keeps a signed report below the `max_payload` in infra/nats/nats.conf."""
@@ -52,17 +52,17 @@ MAX_IDLE: Final = 100
 Line = Annotated[str, Field(max_length=1000)]
 Name = Annotated[str, Field(max_length=256)]
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
-Moment = Annotated[float, Field(ge=0, lt=253_402_300_800)]
+UnixTime = Annotated[float, Field(ge=0, lt=253_402_300_800)]
 """Unix seconds, limited to years that `datetime` can represent."""
 
 
-class Reported(BaseModel):
+class ReportModel(BaseModel):
     """Base model for messages between gateways. Fields added by newer versions are ignored."""
 
     model_config = ConfigDict(frozen=True, extra="ignore")
 
 
-class ReportedProblem(Reported):
+class ReportedProblem(ReportModel):
     """A problem in a gateway's report. Times are Unix seconds.
 
     `id` and `kind` may be unknown to this gateway if the sender runs a newer version.
@@ -72,26 +72,26 @@ class ReportedProblem(Reported):
     kind: Name
     name: Name
     severity: Severity
-    since: Moment
+    since: UnixTime
     times: int
-    ended: Moment | None
+    ended: UnixTime | None
     message: Line
     effect: Line
     next: Line
     requests: int
 
     @classmethod
-    def of(cls, course: Course) -> "ReportedProblem":
+    def of(cls, tracked: TrackedProblem) -> "ReportedProblem":
         """Convert a tracked problem for a report, truncating long texts."""
-        problem = course.problem
+        problem = tracked.problem
         return cls(
             id=problem.id,
             kind=problem.subject.kind,
             name=problem.subject.name[:256],
             severity=problem.severity,
-            since=course.since,
-            times=course.times,
-            ended=course.ended,
+            since=tracked.since,
+            times=tracked.times,
+            ended=tracked.ended,
             message=problem.message[:1000],
             effect=problem.effect[:1000],
             next=problem.next[:1000],
@@ -99,7 +99,7 @@ class ReportedProblem(Reported):
         )
 
 
-class ReportedRefusal(Reported):
+class ReportedRefusal(ReportModel):
     """A NACK of one generation, or of the range starting at `since`. `detail` may name an app."""
 
     generation: Count
@@ -108,7 +108,7 @@ class ReportedRefusal(Reported):
     since: Count | None = None
 
 
-class StateReport(Reported):
+class StateReport(ReportModel):
     """A gateway's progress in applying the shared state (16.4).
 
     Attributes:
@@ -137,21 +137,21 @@ class StateReport(Reported):
 
     def refusal(self, *generations: int) -> ReportedRefusal | None:
         """Return the rejection that covers any of these generations, or None."""
-        for one in self.refused:
-            covered = range(one.since or one.generation, one.generation + 1)
+        for entry in self.refused:
+            covered = range(entry.since or entry.generation, entry.generation + 1)
             if any(generation in covered for generation in generations):
-                return one
+                return entry
         return None
 
 
-class DnsReport(Reported):
+class DnsReport(ReportModel):
     """The DNS secondaries that a gateway notifies, and the ids of its encryption keys."""
 
     notifies: Annotated[tuple[Name, ...], Field(max_length=1024)] = ()
     vault_keys: Annotated[tuple[Name, ...], Field(max_length=2)] = ()
 
 
-class ReportedRollout(Reported):
+class ReportedRollout(ReportModel):
     """A gateway's status for one step of a rollout (16.13).
 
     Attributes:
@@ -168,7 +168,7 @@ class ReportedRollout(Reported):
     before: tuple[Count, Count] = (0, 0)
 
 
-class GatewayReport(Reported):
+class GatewayReport(ReportModel):
     """A gateway's periodic report.
 
     Attributes:
@@ -218,7 +218,7 @@ class GatewayReport(Reported):
         """The gateway's name, as `cluster/gateway`."""
         return f"{self.cluster}/{self.gateway}"
 
-    def gets(self, tenants: Collection[str | None]) -> bool:
+    def receives_tenants(self, tenants: Collection[str | None]) -> bool:
         """Return whether the gateway receives these tenants' records. None or empty means all."""
         return not (self.tenants and tenants) or not {None, *self.tenants}.isdisjoint(tenants)
 
@@ -230,9 +230,9 @@ class GatewayReport(Reported):
 
     def encode(self, identity: Identity | None) -> bytes:
         """Encode the report as a signed message, with a zero signature if there is no key."""
-        return signed(CONTEXT, self.as_json(), identity)
+        return sign_message(CONTEXT, self.as_json(), identity)
 
-    def as_apart(self, scope: BundleScope, bucket: str) -> "GatewayReport":
+    def as_remote(self, scope: BundleScope, bucket: str) -> "GatewayReport":
         """Return a remote gateway's report, reduced to the fields that can be trusted.
 
         A tenant may operate the gateway, so its problems, which contain advice for operators, are
@@ -258,17 +258,17 @@ class GatewayReport(Reported):
         """Serialize the report, dropping the least urgent problems until it fits in a message."""
         report = self
         while len(data := report.model_dump_json().encode()) > MAX_BYTES and report.problems:
-            fewer = report.problems[: len(report.problems) // 2]
-            report = report.model_copy(update={"problems": fewer})
+            remaining = report.problems[: len(report.problems) // 2]
+            report = report.model_copy(update={"problems": remaining})
         return data
 
 
-def signed(context: bytes, data: bytes, identity: Identity | None) -> bytes:
+def sign_message(context: bytes, data: bytes, identity: Identity | None) -> bytes:
     """Prefix `data` with its signature, or with zeros if there is no cluster key."""
     return (bytes(SIGNATURE_BYTES) if identity is None else identity.sign(context, data)) + data
 
 
-def opened(context: bytes, payload: bytes, keys: Sequence[PublicKey]) -> bytes | None:
+def verify_message(context: bytes, payload: bytes, keys: Sequence[PublicKey]) -> bytes | None:
     """Verify a signed message and return its data, or None if no key matches.
 
     `keys` are the sending cluster's keys. If there are none, only NATS permissions protect the
@@ -289,7 +289,7 @@ def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> GatewayRe
         subject: The NATS subject, which identifies the cluster and the gateway.
         keys: The sending cluster's keys. See `verify_message`.
     """
-    data = opened(CONTEXT, payload, keys)
+    data = verify_message(CONTEXT, payload, keys)
     if data is None:
         return None
     try:
@@ -309,7 +309,7 @@ def subject_of(cluster: str, gateway: str) -> str:
 
 
 @dataclass(slots=True)
-class _Heard:
+class _ReceivedReport:
     """The last report received from a gateway.
 
     Attributes:
@@ -319,8 +319,8 @@ class _Heard:
 
     report: GatewayReport
     at: float
-    wanted: int
-    wanted_at: float
+    expected: int
+    expected_at: float
     outdated: bool = False
 
 
@@ -338,133 +338,133 @@ class Presence:
     silent: bool
 
 
-class ReportBook:
+class ReportTable:
     """The last report of each other gateway. Times are monotonic."""
 
     def __init__(self) -> None:
-        self._heard: dict[tuple[str, str], _Heard] = {}
+        self._reports: dict[tuple[str, str], _ReceivedReport] = {}
         self._stopped: dict[tuple[str, str], tuple[GatewayReport, float]] = {}
 
-    def take(self, report: GatewayReport, now: float, revision: int | None = None) -> bool:
+    def record(self, report: GatewayReport, now: float, revision: int | None = None) -> bool:
         """Store a gateway's latest report, or remove the gateway if it is shutting down.
 
         `revision` is the revision that this gateway has applied. Return whether the reporting
         gateway is new or its replicas have changed.
         """
         key = report.cluster, report.gateway
-        before = self._heard.get(key)
-        fresh = before is None or before.report.places != report.places
+        before = self._reports.get(key)
+        is_new = before is None or before.report.places != report.places
         self._stopped.pop(key, None)
         if report.leaving:
-            self._heard.pop(key, None)
+            self._reports.pop(key, None)
             if not report.tenants:
                 self._stopped[key] = report.model_copy(update={"problems": ()}), now
             if len(self._stopped) > MAX_GATEWAYS:
                 del self._stopped[next(iter(self._stopped))]
         elif before is None:
             if self._has_room(report):
-                self._heard[key] = _Heard(report, now, revision or 0, now)
+                self._reports[key] = _ReceivedReport(report, now, revision or 0, now)
         else:
             before.report = report
             before.at = now
             # Revisions restart at 0 when the bucket is recreated.
-            before.wanted = min(before.wanted, revision or 0)
-            behind = report.revision is not None and report.revision < before.wanted
-            late = now - before.wanted_at >= OUTDATED
+            before.expected = min(before.expected, revision or 0)
+            behind = report.revision is not None and report.revision < before.expected
+            overdue = now - before.expected_at >= OUTDATED_SECONDS
             # A gateway that runs on its last good state reports that problem itself.
-            before.outdated = behind and report.mode == "live" and (late or before.outdated)
-            if late and not behind:
-                before.wanted = revision or 0
-                before.wanted_at = now
-        return fresh and not report.leaving
+            before.outdated = behind and report.mode == "live" and (overdue or before.outdated)
+            if overdue and not behind:
+                before.expected = revision or 0
+                before.expected_at = now
+        return is_new and not report.leaving
 
     def _has_room(self, report: GatewayReport) -> bool:
-        remote = sum(bool(one.report.tenants) for one in self._heard.values())
+        remote = sum(bool(entry.report.tenants) for entry in self._reports.values())
         if report.tenants:
             return remote < MAX_REMOTE_GATEWAYS
-        return len(self._heard) - remote < MAX_GATEWAYS
+        return len(self._reports) - remote < MAX_GATEWAYS
 
     def last(self, now: float) -> Iterator[tuple[GatewayReport, bool]]:
         """Yield the last report of each gateway, and whether it is up to date."""
-        return ((one.report, now - one.at < SILENT) for one in self._heard.values())
+        return ((entry.report, now - entry.at < SILENT_SECONDS) for entry in self._reports.values())
 
     def presence(self, now: float, listening: float) -> Iterator[Presence]:
         """Yield all other gateways, including any that shut down within the last hour.
 
         `listening` is when NATS connected, because no report could arrive before then.
         """
-        for one in self._heard.values():
-            limit = SILENT if one.report.tenants else MISSING
-            yield Presence(one.report, now - one.at, now - max(one.at, listening) >= limit)
+        for entry in self._reports.values():
+            limit = SILENT_SECONDS if entry.report.tenants else MISSING_SECONDS
+            yield Presence(entry.report, now - entry.at, now - max(entry.at, listening) >= limit)
         for report, at in self._stopped.values():
-            if now - at < FORGOTTEN:
+            if now - at < FORGET_SECONDS:
                 yield Presence(report, now - at, silent=False)
 
-    def dialed(self, cluster: str, now: float) -> Iterator[GatewayReport]:
+    def tunnel_targets(self, cluster: str, now: float) -> Iterator[GatewayReport]:
         """Yield the reports of a cluster's gateways that need tunnels."""
-        for one in self._heard.values():
+        for entry in self._reports.values():
             if (
-                one.report.cluster == cluster
-                and not one.report.tenants
-                and now - one.at < PLACES_SECONDS
+                entry.report.cluster == cluster
+                and not entry.report.tenants
+                and now - entry.at < REPLICA_TTL_SECONDS
             ):
-                yield one.report
+                yield entry.report
 
     def gateways(self, cluster: str) -> Iterator[Subject]:
         """Yield the known gateways of a cluster, excluding remote gateways."""
-        reports = (one.report for one in self._heard.values() if not one.report.tenants)
-        return (gateway_subject(cluster, one.gateway) for one in reports if one.cluster == cluster)
+        reports = (entry.report for entry in self._reports.values() if not entry.report.tenants)
+        return (gateway_subject(cluster, entry.gateway) for entry in reports if entry.cluster == cluster)
 
     def is_outdated(self, report: GatewayReport) -> bool:
         """Return whether a gateway lags behind the shared state, as reported or as observed."""
-        heard = self._heard.get((report.cluster, report.gateway))
-        own = (one for one in report.problems if one.name == report.name and one.ended is None)
-        told = any(one.id == GATEWAY_OUTDATED.id for one in own)
-        return told or (heard is not None and heard.outdated)
+        received = self._reports.get((report.cluster, report.gateway))
+        own_problems = (entry for entry in report.problems if entry.name == report.name and entry.ended is None)
+        self_reported = any(entry.id == GATEWAY_OUTDATED.id for entry in own_problems)
+        return self_reported or (received is not None and received.outdated)
 
-    def outdated(self, now: float) -> Iterator[PartFault]:
+    def outdated(self, now: float) -> Iterator[Finding]:
         """Yield a finding for each gateway that lags behind the shared state."""
-        for key, one in self._heard.items():
-            if one.outdated and now - one.at < SILENT:
+        for key, entry in self._reports.items():
+            if entry.outdated and now - entry.at < SILENT_SECONDS:
                 cluster, gateway = key
                 facts = {
                     "gateway": gateway,
                     "cluster": cluster,
-                    "revision": one.report.revision,
-                    "wanted": one.wanted,
+                    "revision": entry.report.revision,
+                    "wanted": entry.expected,
                 }
-                yield PartFault(GATEWAY_OUTDATED, facts, gateway_subject(*key))
+                yield Finding(GATEWAY_OUTDATED, facts, gateway_subject(*key))
 
-    def silent(self, now: float, listening: float, own_cluster: str = "") -> Iterator[PartFault]:
+    def silent(self, now: float, listening: float, own_cluster: str = "") -> Iterator[Finding]:
         """Yield a finding for each gateway that has stopped reporting.
 
         Args:
             listening: When NATS connected. No report could arrive before then.
             own_cluster: This gateway's cluster, because this gateway is not in the table.
         """
-        for key, one in list(self._heard.items()):
-            if now - one.at >= FORGOTTEN:
-                del self._heard[key]
-        running = [one for one in self.presence(now, listening) if not one.report.leaving]
+        for key, entry in list(self._reports.items()):
+            if now - entry.at >= FORGET_SECONDS:
+                del self._reports[key]
+        running = [entry for entry in self.presence(now, listening) if not entry.report.leaving]
         serving = Counter(
-            one.report.cluster
-            for one in running
-            if not (one.silent or one.report.drained or one.report.tenants)
+            entry.report.cluster
+            for entry in running
+            if not (entry.silent or entry.report.drained or entry.report.tenants)
         )
         serving[own_cluster] += 1
-        for missing in (one for one in running if one.silent):
+        for missing in (entry for entry in running if entry.silent):
             report = missing.report
             facts = {
                 "gateway": report.gateway,
                 "cluster": report.cluster,
                 "seconds": round(missing.seconds),
-                "left": "" if report.tenants else _left(report.cluster, serving[report.cluster]),
+                "left": "" if report.tenants else _redundancy_note(report.cluster, serving[report.cluster]),
             }
             subject = gateway_subject(report.cluster, report.gateway)
-            yield PartFault(GATEWAY_NOT_REPORTING, facts, subject)
+            yield Finding(GATEWAY_NOT_REPORTING, facts, subject)
 
 
-def _left(cluster: str, gateways: int) -> str:
+def _redundancy_note(cluster: str, gateways: int) -> str:
     """Describe the remaining redundancy of a cluster with this many working gateways."""
     if gateways == 1:
         return f" Cluster {cluster} has one gateway left, and no redundancy."
@@ -484,7 +484,7 @@ class SharedProblem:
     gateways: tuple[str, ...]
 
 
-def merged(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
+def merge_problems(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
     """Merge the problems of all gateways, most urgent first (17.2, 17.5).
 
     Resolved problems come last. The most urgent report of each problem is used, because an app may
@@ -492,10 +492,10 @@ def merged(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
     """
     reported = ((report.name, problem) for report in reports for problem in report.problems)
     shared = []
-    for told in same_problems(reported, lambda one: _identity(one[1])):
-        present = [one for one in told if one[1].ended is None] or told
-        first = min((one for _, one in present), key=lambda one: (one.severity.rank, one.since))
-        shared.append(SharedProblem(first, tuple(sorted(gateway for gateway, _ in present))))
+    for group in group_by_problem(reported, lambda entry: _identity(entry[1])):
+        active = [entry for entry in group if entry[1].ended is None] or group
+        first = min((entry for _, entry in active), key=lambda entry: (entry.severity.rank, entry.since))
+        shared.append(SharedProblem(first, tuple(sorted(gateway for gateway, _ in active))))
     return sorted(shared, key=_order)
 
 
@@ -505,5 +505,5 @@ def _identity(problem: ReportedProblem) -> tuple[str, str, str, str]:
 
 def _order(shared: SharedProblem) -> tuple[bool, tuple[int, int, bool], float]:
     problem = shared.problem
-    first = urgency(problem.severity, problem.requests, problem.kind)
-    return problem.ended is not None, first, problem.since
+    priority = urgency(problem.severity, problem.requests, problem.kind)
+    return problem.ended is not None, priority, problem.since

@@ -6,9 +6,9 @@ from importlib.metadata import version
 from typing import Any, Final
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.control.health import changes as change_messages
-from smartgw.control.health.capacity import Rising
+from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.heartbeat import (
     HEARTBEAT_SECONDS,
@@ -16,17 +16,17 @@ from smartgw.control.health.heartbeat import (
     REPORTS,
     GatewayReport,
     Presence,
-    ReportBook,
+    ReportTable,
     SharedProblem,
     decode,
-    merged,
-    signed,
+    merge_problems,
+    sign_message,
     subject_of,
 )
 from smartgw.control.health.problems import REPORTS_DENIED
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.routing.clusters.view import ClusterView
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.bus.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 
 _MIN_REPLY_SECONDS: Final = 1.0
@@ -59,15 +59,15 @@ class Heartbeat:
         settings: Settings,
         *,
         identity: Identity | None,
-        make_bus: Callable[[Callable[[bool], None]], Bus] | None,
+        make_client: Callable[[Callable[[bool], None]], NatsClient] | None,
         changes: ChangeLog,
         view: Callable[[], ClusterView],
         revision: Callable[[], int | None],
     ) -> None:
         self.version = version("smart-gateway")
         self.name = f"{settings.cluster}/{settings.gateway}"
-        self.bus = None if make_bus is None else make_bus(self._on_bus)
-        self.book = ReportBook()
+        self.nats = None if make_client is None else make_client(self._on_nats_state)
+        self.reports = ReportTable()
         self.reporting = True
         self.reporters: list[Callable[[], Mapping[str, Any]]] = []
         self.on_report: list[Callable[[GatewayReport], None]] = []
@@ -86,82 +86,82 @@ class Heartbeat:
         self._changes = changes
         self._view = view
         self._revision = revision
-        self._errors = Rising()
+        self._errors = CounterWindow()
         self._due = self._reported_at = 0.0
-        changes.tell = self._publish_change
+        changes.publish = self._publish_change
 
     async def start(self) -> None:
         """Connect to the other gateways, which answer the first report with their own."""
-        if self.bus is not None:
-            self.bus.subscribe(REPORTS, self._receive, limit=1000)
-            await self.bus.start()
+        if self.nats is not None:
+            self.nats.subscribe(REPORTS, self._receive, limit=1000)
+            await self.nats.start()
 
     async def stop(self) -> None:
         """Tell the other gateways that this gateway is shutting down, and disconnect."""
         await self.queries.stop()
         if self._reported_at:
             self.report_now(leaving=True)
-        if self.bus is not None:
-            await self.bus.stop()
+        if self.nats is not None:
+            await self.nats.stop()
 
     # ---- all gateways ----
 
     @property
     def connected(self) -> bool:
         """Whether reports can be received."""
-        return self.bus is not None and self.bus.connected
+        return self.nats is not None and self.nats.connected
 
     def problems(self) -> list[SharedProblem]:
         """Return the problems of all gateways, the most urgent first."""
-        return merged(report for report, current in self.gateways() if current)
+        return merge_problems(report for report, current in self.gateways() if current)
 
     def gateways(self) -> list[tuple[GatewayReport, bool]]:
         """Return the last report of each gateway, this one first, and whether it is up to date."""
         others = (
             (report, current and report.cluster not in self.unreachable)
-            for report, current in self.book.last(time.monotonic())
+            for report, current in self.reports.last(time.monotonic())
         )
         return [(self._report(), True), *others]
 
-    def sharing(self) -> Iterator[tuple[GatewayReport, bool]]:
+    def state_peers(self) -> Iterator[tuple[GatewayReport, bool]]:
         """Yield the last report of each gateway that shares this state, and whether it
         is recent.
         """
-        for report, current in ((self._report(), True), *self.book.last(time.monotonic())):
+        for report, current in ((self._report(), True), *self.reports.last(time.monotonic())):
             if self.shares_state(report):
                 yield report, current
 
     def presence(self) -> list[Presence]:
         """Return the other gateways of this shared state, and when each last reported."""
-        listening = 0.0 if self.bus is None else self.bus.back_at or 0.0
-        found = self.book.presence(time.monotonic(), listening)
-        return [one for one in found if self.shares_state(one.report)]
+        listening = 0.0 if self.nats is None else self.nats.reconnected_at or 0.0
+        gateways = self.reports.presence(time.monotonic(), listening)
+        return [entry for entry in gateways if self.shares_state(entry.report)]
 
     def shares_state(self, report: GatewayReport) -> bool:
         """Return whether a gateway has the same shared state. NATS may hold several states."""
         return report.revision is not None and report.bucket in (None, self._settings.state.bucket)
 
-    def faults(self, now: float) -> Iterator[PartFault]:
+    def findings(self, now: float) -> Iterator[Finding]:
         """Yield findings for silent or outdated gateways, and for NATS permission errors."""
-        if (bus := self.bus) is None:
+        if (nats := self.nats) is None:
             return
         # The connection keeps its last error message, but each denied report increments the error
         # count.
-        lasting = self._errors.rise(bus.counters["errors"], now) or not bus.connected
-        if lasting and "permissions violation" in bus.fault:
-            yield PartFault(REPORTS_DENIED, {"why": bus.fault})
-        if bus.connected:
-            yield from self.book.silent(now, bus.back_at or 0.0, self._settings.cluster)
-            yield from self.book.outdated(now)
+        ongoing = self._errors.increase(nats.counters["errors"], now) or not nats.connected
+        if ongoing and "permissions violation" in nats.last_error:
+            yield Finding(REPORTS_DENIED, {"why": nats.last_error})
+        if nats.connected:
+            yield from self.reports.silent(now, nats.reconnected_at or 0.0, self._settings.cluster)
+            yield from self.reports.outdated(now)
 
     # ---- sending ----
 
     def tick(self, now: float) -> None:
         """Send a report if one is due. The monitor calls this after each round of checks."""
         if now >= self._due:
-            if self.bus is None:
+            if self.nats is None:
                 self._due = now + REPORT_SECONDS
-            elif self.bus.connected:
+            elif self.nats.connected:
                 self._due = now + HEARTBEAT_SECONDS
             self.report_now()
 
@@ -180,13 +180,13 @@ class Heartbeat:
 
     def relay(self, report: GatewayReport) -> None:
         """Record the report of a remote gateway, and send it to all other gateways."""
-        self.book.take(report, time.monotonic(), self._revision())
+        self.reports.record(report, time.monotonic(), self._revision())
         self._send(report)
 
     def forget(self, report: GatewayReport) -> None:
         """Treat the gateway of a report as if it had shut down gracefully."""
         last = report.model_copy(update={"leaving": True})
-        self.book.take(last, time.monotonic())
+        self.reports.record(last, time.monotonic())
         self._notify(last)
 
     def _report(self) -> GatewayReport:
@@ -197,17 +197,17 @@ class Heartbeat:
             revision=self._revision(),
             leaving=False,
             bucket=self._settings.state.bucket,
-            answers_queries=self.bus is not None,
+            answers_queries=self.nats is not None,
             **{name: value for reporter in self.reporters for name, value in reporter().items()},
         )
 
-    def _on_bus(self, connected: bool) -> None:
+    def _on_nats_state(self, connected: bool) -> None:
         if connected:
             self.report_now()
 
     def _send(self, report: GatewayReport) -> None:
-        if self.bus is not None:
-            self.bus.publish(self._subject, report.encode(self._identity))
+        if self.nats is not None:
+            self.nats.publish(self._subject, report.encode(self._identity))
         self._notify(report)
 
     def _notify(self, report: GatewayReport) -> None:
@@ -215,11 +215,11 @@ class Heartbeat:
             listener(report)
 
     def _publish_change(self, data: bytes) -> None:
-        if self.bus is not None:
-            self.bus.publish(self._subject, signed(change_messages.CONTEXT, data, self._identity))
+        if self.nats is not None:
+            self.nats.publish(self._subject, sign_message(change_messages.CONTEXT, data, self._identity))
 
     def _publish_query(self, subject: str, payload: bytes) -> bool:
-        return self.bus is not None and self.reporting and self.bus.publish(subject, payload)
+        return self.nats is not None and self.reporting and self.nats.publish(subject, payload)
 
     # ---- receiving ----
 
@@ -229,7 +229,7 @@ class Heartbeat:
         keys = self._keys_of(subject.split(".")[1])
         if (report := decode(payload, subject, keys)) is not None:
             now = time.monotonic()
-            if self.book.take(report, now, self._revision()):
+            if self.reports.record(report, now, self._revision()):
                 # A new gateway is not ready until it knows which hosts should connect to it (13.6).
                 if now >= self._reported_at + _MIN_REPLY_SECONDS:
                     self.report_now()
@@ -237,7 +237,7 @@ class Heartbeat:
                     self.report_soon()
             self._notify(report)
         elif (change := change_messages.decode(payload, subject, keys)) is not None:
-            self._changes.heard(change, len(payload))
+            self._changes.record_remote(change, len(payload))
 
     def _keys_of(self, cluster: str) -> Sequence[PublicKey]:
         if cluster != self._settings.cluster:

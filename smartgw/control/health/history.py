@@ -7,12 +7,12 @@ from typing import Final
 
 from smartgw.base.telemetry.problem import (
     MAX_PROBLEMS,
-    PartFault,
+    Finding,
     Problem,
     ProblemType,
     Subject,
     SubjectKind,
-    described,
+    render_finding,
     urgency,
 )
 
@@ -21,7 +21,7 @@ RESOLVED_SECONDS: Final = 600.0
 
 
 @dataclass(slots=True)
-class Course:
+class TrackedProblem:
     """A problem and its history. Times are Unix seconds.
 
     Attributes:
@@ -39,72 +39,72 @@ class ProblemHistory:
     """Tracks the active and recently resolved problems."""
 
     def __init__(self) -> None:
-        self._courses: dict[tuple[str, Subject], Course] = {}
+        self._tracked: dict[tuple[str, Subject], TrackedProblem] = {}
         self._new: dict[tuple[str, Subject], float] = {}
 
     @property
-    def courses(self) -> Sequence[Course]:
+    def tracked(self) -> Sequence[TrackedProblem]:
         """All tracked problems in order of urgency, with resolved problems last."""
-        return tuple(sorted(self._courses.values(), key=lambda one: one.ended is not None))
+        return tuple(sorted(self._tracked.values(), key=lambda item: item.ended is not None))
 
-    def follow(self, problems: Sequence[Problem], now: float) -> tuple[list[Course], list[Course]]:
+    def update(self, problems: Sequence[Problem], now: float) -> tuple[list[TrackedProblem], list[TrackedProblem]]:
         """Record the current problems, and return those that started and those that ended.
 
         A problem must be present in two consecutive checks, because busy machines have many brief
         spikes.
         """
-        before, self._courses = self._courses, {}
+        before, self._tracked = self._tracked, {}
         new, self._new = self._new, {}
-        begun, ended = [], []
+        started, ended = [], []
         for problem in problems:
-            course = before.get(problem.key)
-            if course is None or course.ended is not None:
+            entry = before.get(problem.key)
+            if entry is None or entry.ended is not None:
                 since = new.get(problem.key)
                 if since is None:
                     self._new[problem.key] = now
                     continue
-                times = 1 if course is None else course.times + 1
-                course = Course(problem, since, times)
-                begun.append(course)
+                times = 1 if entry is None else entry.times + 1
+                entry = TrackedProblem(problem, since, times)
+                started.append(entry)
             before.pop(problem.key, None)
-            course.problem = problem
-            self._courses[problem.key] = course
-        for key, course in before.items():
-            if course.ended is None:
-                course.ended = now
-                ended.append(course)
-            if now - course.ended < RESOLVED_SECONDS and len(self._courses) < MAX_PROBLEMS:
-                self._courses[key] = course
-        return begun, ended
+            entry.problem = problem
+            self._tracked[problem.key] = entry
+        for key, entry in before.items():
+            if entry.ended is None:
+                entry.ended = now
+                ended.append(entry)
+            if now - entry.ended < RESOLVED_SECONDS and len(self._tracked) < MAX_PROBLEMS:
+                self._tracked[key] = entry
+        return started, ended
 
 
-def judge(faults: Iterable[PartFault], own: Subject) -> tuple[Problem, ...]:
+def root_causes(findings: Iterable[Finding], gateway: Subject) -> tuple[Problem, ...]:
     """Return the most urgent problems in order. `gateway` is the default subject.
 
     Findings caused by another finding are omitted, because the root cause already reports the
     impact.
     """
-    found: dict[tuple[ProblemType, Subject], PartFault] = {}
-    for fault in faults:
-        found.setdefault((fault.type, fault.subject or own), fault)
-    present = {kind for kind, _ in found}
-    affected = {one for fault in found.values() for one in fault.affects}
-    apps = {subject.name for _, subject in found if subject.kind == SubjectKind.APP}
-    for fault in found.values():
-        affected.update(Subject(SubjectKind.APP, app_id) for app_id in apps & fault.apps)
+    unique: dict[tuple[ProblemType, Subject], Finding] = {}
+    for finding in findings:
+        unique.setdefault((finding.type, finding.subject or gateway), finding)
+    present = {kind for kind, _ in unique}
+    affected = {item for finding in unique.values() for item in finding.affects}
+    apps = {subject.name for _, subject in unique if subject.kind == SubjectKind.APP}
+    for finding in unique.values():
+        affected.update(Subject(SubjectKind.APP, app_id) for app_id in apps & finding.apps)
     causes = (
-        (subject, fault)
-        for (kind, subject), fault in found.items()
-        if (fault.alone or present.isdisjoint(kind.caused_by))
+        (subject, finding)
+        for (kind, subject), finding in unique.items()
+        if (finding.independent or present.isdisjoint(kind.caused_by))
         and not (kind.symptom and subject in affected)
     )
     # Select before rendering, because rendering thousands of findings would stall requests.
-    first = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
-    return tuple(described(fault, own) for _, fault in first)
+    most_urgent = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
+    return tuple(render_finding(finding, gateway) for _, finding in most_urgent)
 
 
-def _urgency(cause: tuple[Subject, PartFault]) -> tuple[int | bool | str, ...]:
-    subject, fault = cause
-    severity = fault.severity or fault.type.severity
-    first = urgency(severity, fault.requests, subject.kind)
-    return *first, fault.type.id, subject.kind, subject.name
+def _urgency(cause: tuple[Subject, Finding]) -> tuple[int | bool | str, ...]:
+    subject, finding = cause
+    severity = finding.severity or finding.type.severity
+    priority = urgency(severity, finding.requests, subject.kind)
+    return *priority, finding.type.id, subject.kind, subject.name

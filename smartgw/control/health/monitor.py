@@ -11,17 +11,17 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, Final
 
-from smartgw.base.telemetry.failed_requests import RequestBook
-from smartgw.base.telemetry.problem import PartFault, Severity
+from smartgw.base.telemetry.failed_requests import FailedRequestLog
+from smartgw.base.telemetry.problem import Finding, Severity
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.context import Context
-from smartgw.control.health.capacity import CapacityWatch, Rising
+from smartgw.control.health.capacity import CapacityWatch, CounterWindow
 from smartgw.control.health.events import EventKind
 from smartgw.control.health.heartbeat import ReportedProblem, gateway_subject
-from smartgw.control.health.history import ProblemHistory, judge
+from smartgw.control.health.history import ProblemHistory, root_causes
 from smartgw.control.health.problems import LOGS_DROPPED
 from smartgw.control.health.traffic import TrafficWatch
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 CHECK_SECONDS: Final = 1.0
 _LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.REPLICATED_CHANGE)
@@ -41,26 +41,26 @@ class HealthMonitor:
 
     def __init__(self, context: Context) -> None:
         self.history = ProblemHistory()
-        self.requests = RequestBook()
+        self.requests = FailedRequestLog()
         self.traffic = TrafficWatch(time.monotonic())
         self.on_traffic: list[Callable[[TrafficCounts], None]] = []
         self._context = context
         self._events = context.changes.events
         self._subject = gateway_subject(context.settings.cluster, context.settings.gateway)
         self._capacity = CapacityWatch()
-        self._dropped = Rising()
+        self._dropped = CounterWindow()
         self._task: asyncio.Task[None] | None = None
         context.heartbeat.reporters.append(self._report)
 
     def start(self) -> None:
         """Start checking in the background."""
         started = f"started, version {self._context.heartbeat.version}"
-        self._events.note(EventKind.GATEWAY, self._context.settings.gateway, started)
+        self._events.record(EventKind.GATEWAY, self._context.settings.gateway, started)
         self._task = asyncio.create_task(self._run(), name="problems")
 
     async def stop(self) -> None:
         """Stop checking."""
-        await end(self._task)
+        await cancel_and_wait(self._task)
 
     async def flush(self) -> None:
         """Fetch the latest requests from the workers, and pass them to `on_traffic` now."""
@@ -72,7 +72,7 @@ class HealthMonitor:
         return {
             "mode": self._context.health.mode,
             "forwards": self.traffic.forwards(),
-            "problems": tuple(map(ReportedProblem.of, self.history.courses)),
+            "problems": tuple(map(ReportedProblem.of, self.history.tracked)),
         }
 
     async def _run(self) -> None:
@@ -86,16 +86,16 @@ class HealthMonitor:
     async def _check(self) -> None:
         context = self._context
         now = time.monotonic()
-        wall = time.time()
-        context.acceptance.look(sum(slot.restarts.count for slot in context.data_plane.slots))
+        wall_time = time.time()
+        context.applier.tick(sum(slot.restarts.count for slot in context.data_plane.slots))
         self._collect_traffic()
         # Concurrently, so that a slow or failing check does not hold up the other features.
-        found = await asyncio.gather(*(feature.check(now) for feature in context.features))
-        faults = [*context.health.faults(), *chain.from_iterable(found), *self._faults(now)]
-        for _ in self.traffic.remember():
+        results = await asyncio.gather(*(feature.check(now) for feature in context.features))
+        findings = [*context.health.findings(), *chain.from_iterable(results), *self._findings(now)]
+        for _ in self.traffic.update_history():
             await asyncio.sleep(0)
-        self._record(faults, wall)
-        for event in self._events.flush(wall):
+        self._record(findings, wall_time)
+        for event in self._events.flush(wall_time):
             if event.kind not in _LOGGED_ELSEWHERE:
                 _log.info("%s", event.text)
         context.heartbeat.tick(now)
@@ -104,30 +104,30 @@ class HealthMonitor:
         plane = self._context.data_plane
         traffic = plane.take_traffic()
         classes = plane.counters().requests
-        self.requests.add(traffic.wrong)
+        self.requests.add(traffic.failed_requests)
         self.traffic.add(traffic, time.monotonic(), (sum(classes), classes[5]))
         for listener in self.on_traffic:
             listener(traffic)
 
-    def _faults(self, now: float) -> Iterator[PartFault]:
+    def _findings(self, now: float) -> Iterator[Finding]:
         plane = self._context.data_plane
         counters = plane.counters()
-        yield from self._capacity.faults(counters.capacity_delayed, counters.capacity_rejected, now)
-        if dropped := self._dropped.rise(plane.log_lines()[1], now):
-            yield PartFault(LOGS_DROPPED, {"count": dropped})
-        yield from self._context.heartbeat.faults(now)
+        yield from self._capacity.findings(counters.capacity_delayed, counters.capacity_rejected, now)
+        if dropped := self._dropped.increase(plane.log_lines()[1], now):
+            yield Finding(LOGS_DROPPED, {"count": dropped})
+        yield from self._context.heartbeat.findings(now)
 
-    def _record(self, faults: list[PartFault], wall: float) -> None:
+    def _record(self, findings: list[Finding], wall_time: float) -> None:
         """Update the history, and log and report the problems that began or ended."""
-        begun, ended = self.history.follow(judge(faults, self._subject), wall)
-        for course in begun:
-            problem = course.problem
-            self._events.note(EventKind.PROBLEM, problem.id, problem.message)
+        started, ended = self.history.update(root_causes(findings, self._subject), wall_time)
+        for tracked in started:
+            problem = tracked.problem
+            self._events.record(EventKind.PROBLEM, problem.id, problem.message)
             level = logging.INFO if problem.severity is Severity.INFO else logging.WARNING
             text = "%s: %s %s Next: %s"
             _log.log(level, text, problem.id, problem.message, problem.effect, problem.next)
-        for course in ended:
-            self._events.note(EventKind.PROBLEM, course.problem.id, "resolved")
-            _log.info("%s: resolved after %.0f s", course.problem.id, wall - course.since)
-        if begun or ended:
+        for tracked in ended:
+            self._events.record(EventKind.PROBLEM, tracked.problem.id, "resolved")
+            _log.info("%s: resolved after %.0f s", tracked.problem.id, wall_time - tracked.since)
+        if started or ended:
             self._context.heartbeat.report_soon()

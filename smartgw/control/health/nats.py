@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, Self
 
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
-from smartgw.control.health.events import named
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
+from smartgw.control.health.events import summarize_names
 from smartgw.control.health.problems import NATS_DEGRADED
 
 REPLICA_SILENCE: Final = 4.0
@@ -95,7 +95,7 @@ class BucketStatus:
             else:
                 state = ReplicaState.CURRENT if peer.get("current") else ReplicaState.BEHIND
             replicas.append(Replica(str(peer["name"]), state, int(peer.get("lag", 0))))
-        return cls(name, configured, tuple(sorted(replicas, key=lambda one: one.server)))
+        return cls(name, configured, tuple(sorted(replicas, key=lambda item: item.server)))
 
     @property
     def degraded(self) -> bool:
@@ -112,20 +112,20 @@ def evaluate_servers(observations: Iterable[Observation]) -> list[ServerStatus]:
     it is the one reported.
     """
     by_name: dict[str, Observation] = {}
-    for one in sorted(observations, key=lambda one: bool(one.error)):
-        by_name.setdefault(one.name, one)
-    reachable = {name for name, one in by_name.items() if not one.error}
+    for item in sorted(observations, key=lambda item: bool(item.error)):
+        by_name.setdefault(item.name, item)
+    reachable = {name for name, item in by_name.items() if not item.error}
     missing = {name: by_name[name].missing & reachable for name in reachable}
     worst = max(map(len, missing.values()), default=0)
     servers = []
-    for name, one in sorted(by_name.items()):
-        if one.error:
-            servers.append(ServerStatus(name, one.address, ServerState.UNREACHABLE, one.error))
+    for name, item in sorted(by_name.items()):
+        if item.error:
+            servers.append(ServerStatus(name, item.address, ServerState.UNREACHABLE, item.error))
         elif worst and len(missing[name]) == worst:
-            detail = f"cut off from {named(sorted(missing[name]))}"
-            servers.append(ServerStatus(name, one.address, ServerState.PARTITIONED, detail))
+            detail = f"cut off from {summarize_names(sorted(missing[name]))}"
+            servers.append(ServerStatus(name, item.address, ServerState.PARTITIONED, detail))
         else:
-            servers.append(ServerStatus(name, one.address, ServerState.UP))
+            servers.append(ServerStatus(name, item.address, ServerState.UP))
     return servers
 
 
@@ -137,23 +137,23 @@ def isolated(servers: Sequence[ServerStatus]) -> set[str]:
     return {server.name for server in servers if server.state is ServerState.PARTITIONED}
 
 
-def server_fault(server: ServerStatus) -> PartFault:
+def server_finding(server: ServerStatus) -> Finding:
     """Return the finding for a server that is not up."""
     label = server.name if server.name == server.address else f"{server.name} ({server.address})"
     if server.state is ServerState.PARTITIONED:
-        why = f"is {server.detail}"
+        detail_text = f"is {server.detail}"
         step = "Check the cluster routes of this server and the network to the other servers."
     else:
-        why = f"is unreachable: {server.detail}"
+        detail_text = f"is unreachable: {server.detail}"
         step = (
             "Check the network path to the server, then run on its machine: systemctl status "
             "nats-server"
         )
-    facts = {"server": label, "why": why, "next": step}
-    return PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server.name))
+    facts = {"server": label, "why": detail_text, "next": step}
+    return Finding(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server.name))
 
 
-def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartFault]]:
+def replica_findings(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, Finding]]:
     """Yield each server that has an outdated replica, with its finding."""
     outdated: dict[str, list[str]] = {}
     for bucket in buckets:
@@ -169,4 +169,4 @@ def replica_faults(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, PartF
                 "servers."
             ),
         }
-        yield server, PartFault(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server))
+        yield server, Finding(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server))

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.control.health.nats import (
     BucketStatus,
     Observation,
@@ -24,16 +24,16 @@ from smartgw.control.health.nats import (
     ServerStatus,
     evaluate_servers,
     isolated,
-    replica_faults,
-    server_fault,
+    replica_findings,
+    server_finding,
 )
 from smartgw.state import jetstream
-from smartgw.state.bus import make_bus
+from smartgw.state.bus import create_nats_client
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.store import Store
-from smartgw_hosts.bus.client import Bus, BusAway
-from smartgw_hosts.bus.connection import BusAddress
-from smartgw_hosts.tasks import end
+from smartgw.state.store import JetStreamStore
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
+from smartgw_hosts.bus.connection import NatsAddress
+from smartgw_hosts.tasks import cancel_and_wait
 
 ROUND_SECONDS: Final = 1.0
 """Time between two checks. Durations are counted in rounds, which stop while the gateway is
@@ -61,24 +61,24 @@ _log = logging.getLogger(__name__)
 class _Probe:
     """A connection to one address. `last_seen` has the round of each server's last test message."""
 
-    def __init__(self, bus: Bus, address: str, *, configured: bool) -> None:
-        self.bus = bus
+    def __init__(self, client: NatsClient, address: str, *, configured: bool) -> None:
+        self.client = client
         self.address = address
         self.configured = configured
         self.name = address
         self.reached = False
         self.down_rounds = 0
-        self.heard: dict[str, int] = {}
+        self.last_seen: dict[str, int] = {}
 
     @property
     def error(self) -> str:
         """Why there is no connection, or ""."""
         if not self.down_rounds:
             return ""
-        fault = self.bus.failing.get(self.address, "timeout")
-        if "refused" in fault or "Connect call failed" in fault:
+        failure = self.client.dial_errors.get(self.address, "timeout")
+        if "refused" in failure or "Connect call failed" in failure:
             return "connection refused"
-        return "no response" if "time" in fault.lower() else fault
+        return "no response" if "time" in failure.lower() else failure
 
 
 class NatsMonitor:
@@ -91,7 +91,7 @@ class NatsMonitor:
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}"
         self._subject = f"{inbox}.monitor.{secrets.token_hex(8)}"
         self._may_test_routes = True
-        self._connections: list[Bus] = []
+        self._connections: list[NatsClient] = []
         self._probes: dict[str, _Probe] = {}
         self._round = 0
         self._moved_in_round = -MOVE_ROUNDS
@@ -103,27 +103,27 @@ class NatsMonitor:
 
     def connection(
         self, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
-    ) -> Bus:
+    ) -> NatsClient:
         """Create a NATS connection that automatically moves away from partitioned servers."""
-        bus = make_bus(self._settings, purpose, before, on_state)
-        self._connections.append(bus)
-        return bus
+        client = create_nats_client(self._settings, purpose, before, on_state)
+        self._connections.append(client)
+        return client
 
-    def start(self, bus: Bus, store: Store | None) -> None:
+    def start(self, client: NatsClient, store: JetStreamStore | None) -> None:
         """Start monitoring the servers that `client` knows, and the buckets if there is a store."""
-        self._tasks.append(asyncio.create_task(self._watch_servers(bus), name="NATS servers"))
+        self._tasks.append(asyncio.create_task(self._watch_servers(client), name="NATS servers"))
         if store is not None:
-            watch = self._watch_buckets(bus, store)
+            watch = self._watch_buckets(client, store)
             self._tasks.append(asyncio.create_task(watch, name="NATS buckets"))
 
     async def stop(self) -> None:
         """Stop monitoring. The connections from `connection` stay open."""
-        await end(*self._tasks)
-        await asyncio.gather(*(probe.bus.stop() for probe in self._probes.values()))
+        await cancel_and_wait(*self._tasks)
+        await asyncio.gather(*(probe.client.stop() for probe in self._probes.values()))
 
     def degraded(self) -> bool:
         """Return whether NATS may be losing heartbeats although the gateway is connected."""
-        return bool(self._server_failures) or any(one.degraded for one in self._buckets.values())
+        return bool(self._server_failures) or any(bucket_status.degraded for bucket_status in self._buckets.values())
 
     def status(self) -> dict[str, Any]:
         """Return the `nats` section of the status."""
@@ -133,38 +133,38 @@ class NatsMonitor:
             "buckets": [asdict(bucket) for _, bucket in sorted(self._buckets.items())],
         }
 
-    def faults(self) -> Iterator[PartFault]:
+    def findings(self) -> Iterator[Finding]:
         """Yield findings for unhealthy servers and bucket replicas."""
         for server in self._servers:
             if self._server_failures.get(server.name, 0) >= REPORT_ROUNDS:
-                yield server_fault(server)
-        for name, fault in replica_faults(self._buckets.values()):
+                yield server_finding(server)
+        for name, finding in replica_findings(self._buckets.values()):
             if self._replica_failures.get(name, 0) >= REPORT_ROUNDS:
-                yield fault
+                yield finding
 
     # ---- servers ----
 
-    async def _watch_servers(self, bus: Bus) -> None:
+    async def _watch_servers(self, client: NatsClient) -> None:
         while True:
             try:
-                await self._check_servers(bus)
+                await self._check_servers(client)
             except Exception:  # one error must not leave the servers unmonitored
                 _log.exception("the NATS servers could not be checked")
             await asyncio.sleep(ROUND_SECONDS)
 
-    async def _check_servers(self, bus: Bus) -> None:
+    async def _check_servers(self, client: NatsClient) -> None:
         self._round += 1
-        await self._update_probes(bus)
+        await self._update_probes(client)
         if self._probes:
             self._servers = evaluate_servers(self._observe())
         else:
-            address = bus.addresses[0]
-            name = _display_name(bus.server_name, address)
-            error = "" if bus.connected else "no connection"
+            address = client.addresses[0]
+            name = _display_name(client.server_name, address)
+            error = "" if client.connected else "no connection"
             self._servers = evaluate_servers([Observation(name, address, error)])
             return  # the only server's failure is reported as nats_down
         # After a full outage, the monitor's connections need a moment to return, too.
-        earlier = self._server_failures if bus.connected else {}
+        earlier = self._server_failures if client.connected else {}
         self._server_failures = {
             server.name: earlier.get(server.name, 0) + 1
             for server in self._servers
@@ -172,10 +172,10 @@ class NatsMonitor:
         }
         self._leave_isolated_servers()
 
-    async def _update_probes(self, bus: Bus) -> None:
+    async def _update_probes(self, client: NatsClient) -> None:
         """Open a connection to each new address, and close those of servers that are long gone."""
         probes = self._probes.values()
-        if self._may_test_routes and any("permissions violation" in p.bus.fault for p in probes):
+        if self._may_test_routes and any("permissions violation" in p.client.last_error for p in probes):
             self._may_test_routes = False
             _log.warning(
                 "partitions between NATS servers are only detected through bucket replicas; allow "
@@ -184,58 +184,58 @@ class NatsMonitor:
             )
             for probe in probes:
                 # A denied subscription prevents the connection from being established.
-                if not probe.bus.connected:
-                    await probe.bus.stop()
-                    probe.bus = bus.pinned_to(probe.bus.configured[0])
-                    await probe.bus.start()
+                if not probe.client.connected:
+                    await probe.client.stop()
+                    probe.client = client.pinned_to(probe.client.configured[0])
+                    await probe.client.start()
         for probe in list(self._probes.values()):
             if not probe.configured and probe.down_rounds > FORGET_ROUNDS:
-                await self._probes.pop(probe.address).bus.stop()
-        advertised = bus.advertised
-        if len(bus.configured) == 1 and not advertised:
+                await self._probes.pop(probe.address).client.stop()
+        advertised = client.advertised
+        if len(client.configured) == 1 and not advertised:
             return
-        for address in bus.configured:
-            await self._add_probe(bus, address, configured=True)
+        for address in client.configured:
+            await self._add_probe(client, address, configured=True)
         for address in advertised:
-            if len(self._probes) < len(bus.configured) + MAX_ADVERTISED:
-                await self._add_probe(bus, address, configured=False)
+            if len(self._probes) < len(client.configured) + MAX_ADVERTISED:
+                await self._add_probe(client, address, configured=False)
 
-    async def _add_probe(self, bus: Bus, address: BusAddress, *, configured: bool) -> None:
+    async def _add_probe(self, client: NatsClient, address: NatsAddress, *, configured: bool) -> None:
         if str(address) in self._probes:
             return
-        probe = _Probe(bus.pinned_to(address), str(address), configured=configured)
+        probe = _Probe(client.pinned_to(address), str(address), configured=configured)
         self._probes[probe.address] = probe
         if self._may_test_routes:
-            probe.bus.subscribe(self._subject, partial(self._received, probe), limit=1000)
-        await probe.bus.start()
+            probe.client.subscribe(self._subject, partial(self._received, probe), limit=1000)
+        await probe.client.start()
 
     def _received(self, probe: _Probe, subject: str, payload: bytes) -> None:
         sender = payload.decode(errors="replace")
-        if sender in probe.heard:
-            probe.heard[sender] = self._round
+        if sender in probe.last_seen:
+            probe.last_seen[sender] = self._round
 
     def _observe(self) -> Iterator[Observation]:
         """Send this round's test messages, and yield what is known about each address."""
         senders: dict[str, _Probe] = {}
         for probe in self._probes.values():
-            if probe.bus.connected:
-                probe.name = _display_name(probe.bus.server_name, probe.address)
+            if probe.client.connected:
+                probe.name = _display_name(probe.client.server_name, probe.address)
                 probe.reached = True
                 probe.down_rounds = 0
-                senders.setdefault(probe.bus.server_name, probe)
+                senders.setdefault(probe.client.server_name, probe)
             else:
                 probe.down_rounds += 1
         names = {probe.name for probe in senders.values()} if self._may_test_routes else set()
         for probe in self._probes.values():
             if probe.down_rounds:
-                probe.heard.clear()
+                probe.last_seen.clear()
                 # A server may advertise addresses that were never meant for this gateway.
-                if probe.reached or (probe.configured and probe.bus.failing):
+                if probe.reached or (probe.configured and probe.client.dial_errors):
                     yield Observation(probe.name, probe.address, probe.error)
             elif probe in senders.values():
-                probe.heard = {name: probe.heard.get(name, self._round) for name in names}
+                probe.last_seen = {name: probe.last_seen.get(name, self._round) for name in names}
                 oldest = self._round - MISSED_ROUNDS
-                missing = frozenset(name for name, at in probe.heard.items() if at < oldest)
+                missing = frozenset(name for name, at in probe.last_seen.items() if at < oldest)
                 if probe.name in missing:
                     # The server does not even echo its own message, so this is not a routing
                     # problem.
@@ -243,46 +243,46 @@ class NatsMonitor:
                 else:
                     yield Observation(probe.name, probe.address, missing=missing)
                 if self._may_test_routes:
-                    probe.bus.publish(self._subject, probe.name.encode())
+                    probe.client.publish(self._subject, probe.name.encode())
 
     def _leave_isolated_servers(self) -> None:
         """Reconnect elsewhere, because an isolated server delivers no changes or revocations."""
         if self._round < self._moved_in_round + MOVE_ROUNDS:
             return
         names = isolated(self._servers)
-        ids = {probe.bus.server_name for probe in self._probes.values() if probe.name in names}
-        for bus in self._connections:
-            if bus.connected and bus.server_name in ids:
+        ids = {probe.client.server_name for probe in self._probes.values() if probe.name in names}
+        for client in self._connections:
+            if client.connected and client.server_name in ids:
                 self._moved_in_round = self._round
-                bus.reconnect()
+                client.reconnect()
 
     # ---- buckets ----
 
-    async def _watch_buckets(self, bus: Bus, store: Store) -> None:
+    async def _watch_buckets(self, client: NatsClient, store: JetStreamStore) -> None:
         while not store.loaded:  # noqa: ASYNC110
             await asyncio.sleep(ROUND_SECONDS)
         while True:
-            began = time.monotonic()
-            await asyncio.gather(*(self._query_bucket(bus, store, name) for name in self.buckets))
+            started = time.monotonic()
+            await asyncio.gather(*(self._query_bucket(client, store, name) for name in self.buckets))
             self._replica_failures = {
                 name: self._replica_failures.get(name, 0) + 1
-                for name, _ in replica_faults(self._buckets.values())
+                for name, _ in replica_findings(self._buckets.values())
             }
             buckets = self._buckets.values()
-            settled = buckets and all(one.configured == 1 and not one.error for one in buckets)
+            settled = buckets and all(bucket_status.configured == 1 and not bucket_status.error for bucket_status in buckets)
             interval = SINGLE_POLL_SECONDS if settled else REPLICATED_POLL_SECONDS
-            await asyncio.sleep(max(ROUND_SECONDS, began + interval - time.monotonic()))
+            await asyncio.sleep(max(ROUND_SECONDS, started + interval - time.monotonic()))
 
-    async def _query_bucket(self, bus: Bus, store: Store, name: str) -> None:
+    async def _query_bucket(self, client: NatsClient, store: JetStreamStore, name: str) -> None:
         try:
-            response = await store.requests.ask(jetstream.bucket_question(name))
-            info = jetstream.answer(response.payload)
-            self._buckets[name] = BucketStatus.parse(name, info, bus.server_name)
-        except (BusAway, JetStreamError) as error:
+            response = await store.requests.request(jetstream.bucket_info_subject(name))
+            info = jetstream.parse_response(response.payload)
+            self._buckets[name] = BucketStatus.parse(name, info, client.server_name)
+        except (NatsUnavailable, JetStreamError) as error:
             if isinstance(error, JetStreamError) and error.code == jetstream.NOT_FOUND:
                 self._buckets.pop(name, None)
-            elif (known := self._buckets.get(name)) is not None:
-                self._buckets[name] = BucketStatus(name, known.configured, error=str(error))
+            elif (previous := self._buckets.get(name)) is not None:
+                self._buckets[name] = BucketStatus(name, previous.configured, error=str(error))
         except (KeyError, TypeError, ValueError, AttributeError):
             self._buckets[name] = BucketStatus(name, 0, error="malformed response")
 

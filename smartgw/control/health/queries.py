@@ -16,9 +16,9 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
-from smartgw.control.health.heartbeat import MAX_BYTES, Name, Reported, opened, signed, subject_of
+from smartgw.control.health.heartbeat import MAX_BYTES, Name, ReportModel, verify_message, sign_message, subject_of
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 CONTEXT: Final = b"smartgw/query/v1"
 MAX_RUNNING: Final = 32
@@ -37,7 +37,7 @@ _HEADER_BYTES: Final = 1 + _ID_BYTES
 _log = logging.getLogger(__name__)
 
 
-class GatewayQuery(Reported):
+class GatewayQuery(ReportModel):
     """A read-only API operation for other gateways to run.
 
     Attributes:
@@ -54,7 +54,7 @@ class GatewayQuery(Reported):
     bucket: Name = ""
 
 
-class QueryAnswer(Reported):
+class QueryAnswer(ReportModel):
     """The HTTP status and JSON body of a gateway's response to a query."""
 
     status: int
@@ -99,7 +99,7 @@ class GatewayQueries:
     async def stop(self) -> None:
         """Stop answering queries."""
         self.handler = None
-        await end(*self._running)
+        await cancel_and_wait(*self._running)
 
     async def send(
         self, query: GatewayQuery, expected: Collection[str], seconds: float
@@ -136,7 +136,7 @@ class GatewayQueries:
             return True
         _, cluster, _, gateway, _ = subject.split(".")
         keys = self._keys_of(cluster)
-        data = None if keys is None else opened(CONTEXT, payload, keys)
+        data = None if keys is None else verify_message(CONTEXT, payload, keys)
         if data is not None:
             with contextlib.suppress(ValidationError, zlib.error):
                 if kind == _QUERY:
@@ -170,13 +170,13 @@ class GatewayQueries:
         except Exception:
             _log.exception("failed to handle the query %r from another gateway", query.operation)
             return
-        self._send(_ANSWER + query_id + (_packed(answer) or _packed(QueryAnswer(status=TOO_LARGE))))
+        self._send(_ANSWER + query_id + (_compress(answer) or _compress(QueryAnswer(status=TOO_LARGE))))
 
     def _send(self, data: bytes) -> bool:
-        return self._publish(self._subject, signed(CONTEXT, data, self._identity))
+        return self._publish(self._subject, sign_message(CONTEXT, data, self._identity))
 
 
-def _packed(answer: QueryAnswer) -> bytes:
+def _compress(answer: QueryAnswer) -> bytes:
     """Compress a response, or return empty bytes if it is too large for a message."""
     data = json.dumps({"status": answer.status, "body": answer.body}).encode()
     if len(data) > MAX_ANSWER_BYTES:

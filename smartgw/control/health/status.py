@@ -10,21 +10,21 @@ from smartgw.base.build import native
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.base.telemetry.outcomes import totals
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.control.context import Context
-from smartgw.control.health.capacity import exhaustion_faults
+from smartgw.control.health.capacity import exhaustion_findings
 from smartgw.control.workers.embedded_valkey import CounterStore
-from smartgw.control.workers.reload import Reloads
+from smartgw.control.workers.reload import ReloadStatus
 from smartgw.control.workers.slot import WorkerSlot
-from smartgw.state.bus import bucket_faults
+from smartgw.state.bus import bucket_findings
 
 
 class GatewayHealth:
     """Combines the status, findings and metrics of the core services and the features."""
 
-    def __init__(self, context: Context, counting: CounterStore, reloads: Reloads) -> None:
+    def __init__(self, context: Context, counter_store: CounterStore, reloads: ReloadStatus) -> None:
         self._context = context
-        self._counting = counting
+        self._counter_store = counter_store
         self._reloads = reloads
 
     @property
@@ -35,21 +35,21 @@ class GatewayHealth:
             return "last_good"
         return "live" if self._context.readiness.complete else "starting"
 
-    def faults(self) -> Iterator[PartFault]:
+    def findings(self) -> Iterator[Finding]:
         """Yield the current findings, except for those that only `Feature.check` produces."""
         context = self._context
         counters = context.data_plane.counters()
-        yield from context.nats.faults()
-        yield from context.credentials.faults()
-        yield from context.data_plane.faults()
-        yield from context.acceptance.faults()
-        yield from self._counting.faults(counters)
-        yield from self._reloads.faults()
-        yield from exhaustion_faults(counters)
+        yield from context.nats.findings()
+        yield from context.credentials.findings()
+        yield from context.data_plane.findings()
+        yield from context.applier.findings()
+        yield from self._counter_store.findings(counters)
+        yield from self._reloads.findings()
+        yield from exhaustion_findings(counters)
         for feature in context.features:
-            yield from feature.faults()
+            yield from feature.findings()
         if context.shared is not None:
-            yield from bucket_faults(context.bus, context.shared.faults())
+            yield from bucket_findings(context.nats_client, context.shared.findings())
 
     async def status(self) -> dict[str, Any]:
         """Return the status as JSON values, by section."""
@@ -68,11 +68,11 @@ class GatewayHealth:
                 "http": list(settings.listen.http),
                 "https": list(settings.listen.https),
                 "internal": settings.listen.internal,
-                "phase": context.leaving.phase.value,
+                "phase": context.drain.phase.value,
             },
             "shared_state": None if context.shared is None else context.shared.status(),
             "nats": context.nats.status(),
-            "redis": self._counting.status(counters),
+            "redis": self._counter_store.status(counters),
             **_sections(context, counters),
         }
         for feature in context.features:
@@ -92,14 +92,14 @@ class GatewayHealth:
 
 def _sections(context: Context, counters: Counters) -> dict[str, Any]:
     """Return the numeric sections of the status."""
-    bus = context.bus
+    client = context.nats_client
     written, dropped = context.data_plane.log_lines()
-    found: dict[str, Any] = {
+    sections: dict[str, Any] = {
         "nats_client": {
-            "connected": bus.connected,
+            "connected": client.connected,
             "servers": len(context.settings.nats.servers),
-            "reconnects": max(0, bus.counters["generations"] - 1),
-            "drops": bus.counters["drops"],
+            "reconnects": max(0, client.counters["generations"] - 1),
+            "drops": client.counters["drops"],
         },
         "traffic": {
             "requests": sum(counters.requests),
@@ -121,11 +121,11 @@ def _sections(context: Context, counters: Counters) -> dict[str, Any]:
         "access_log": {"written": written, "dropped": dropped},
     }
     if workers := context.data_plane.slots:
-        found["workers"] = [
+        sections["workers"] = [
             {
                 "number": worker.number,
                 "pid": worker.pid,
-                "replica_id": worker.place_id,
+                "replica_id": worker.replica_id,
                 "serving": worker.serving.is_set(),
                 "restarts": worker.restarts.count,
                 "connections": worker.connections,
@@ -133,12 +133,12 @@ def _sections(context: Context, counters: Counters) -> dict[str, Any]:
             }
             for worker in workers
         ]
-    return found
+    return sections
 
 
 def _families(context: Context) -> Iterable[Family]:
     """Yield the metrics of the data plane and the NATS connection."""
-    bus = context.bus
+    client = context.nats_client
     counters = context.data_plane.counters()
     yield by_label(
         "smartgw_requests_total",
@@ -163,7 +163,7 @@ def _families(context: Context) -> Iterable[Family]:
     )
     for field in fields(Counters):
         if "help" in field.metadata:
-            yield _declared(field.name, field.metadata, getattr(counters, field.name))
+            yield _field_family(field.name, field.metadata, getattr(counters, field.name))
     yield by_label(
         "smartgw_peer_connections_total",
         "Connections established with gateways in other clusters, by direction.",
@@ -181,17 +181,17 @@ def _families(context: Context) -> Iterable[Family]:
     yield gauge(
         "smartgw_nats_connected",
         "Whether the gateway is connected to NATS (1) or not (0).",
-        int(bus.connected),
+        int(client.connected),
     )
     yield counter(
         "smartgw_nats_messages_received_total",
         "Messages received from NATS.",
-        bus.counters["messages"],
+        client.counters["messages"],
     )
     yield counter(
         "smartgw_nats_messages_dropped_total",
         "NATS messages dropped because the queue was full.",
-        bus.counters["drops"],
+        client.counters["drops"],
     )
     yield gauge(
         "smartgw_asyncio_tasks",
@@ -209,7 +209,7 @@ def _families(context: Context) -> Iterable[Family]:
         yield from _worker_families(workers)
 
 
-def _declared(name: str, spec: Mapping[str, str], value: Any) -> Family:
+def _field_family(name: str, spec: Mapping[str, str], value: Any) -> Family:
     """Return the metric family for a field of `Counters`."""
     if spec["kind"] == "gauge":
         return gauge(f"smartgw_{name}", spec["help"], value)

@@ -11,8 +11,8 @@ from itertools import chain
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
-from smartgw.base.telemetry.traffic_counts import HostCounts, TrafficCounts, add_up, median_ms
+from smartgw.base.telemetry.problem import Finding, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.traffic_counts import HostCounts, TrafficCounts, adjust_count, median_ms
 from smartgw.control.health.problems import (
     APP_FAILING,
     APP_SLOW,
@@ -23,26 +23,26 @@ from smartgw.control.health.problems import (
 )
 from smartgw.control.health.traffic_history import TrafficHistory
 
-STEP: Final = 10.0
+STEP_SECONDS: Final = 10.0
 STEPS: Final = 6
-LEAST: Final = 20
+MIN_REQUESTS: Final = 20
 """The minimum requests per minute needed to evaluate an app's latency and error rate."""
-SLOWER: Final = 3.0
+SLOW_FACTOR: Final = 3.0
 """An app is slow if its median latency is at least this multiple of the baseline."""
-SLOWER_BY: Final = 250.0
+SLOW_MARGIN_MS: Final = 250.0
 """The median must also exceed the baseline by at least this many milliseconds."""
-FAILING: Final = 0.05
+FAILURE_RATE_THRESHOLD: Final = 0.05
 MIN_PLUGIN_FAILURES: Final = 3
 """The number of failures per minute at which a plugin is reported, even with little traffic."""
 CONSECUTIVE_FAILURES: Final = 5
 """The number of consecutive failures after which the load balancer throttles a host (3.7)."""
-CALM: Final = 5.0
+RATE_LIMIT_QUIET_SECONDS: Final = 5.0
 """A client is no longer reported once none of its requests has been rate limited for this long."""
-AT_ONCE: Final = 100
+APPS_PER_CHECK: Final = 100
 """Apps evaluated per check. The rest wait for later checks, to avoid stalling traffic."""
 MAX_CLUSTERS: Final = 100
 """The maximum number of clusters listed in a report of forwarded requests."""
-_FADING: Final = 1 - STEP / 3600
+_BASELINE_DECAY: Final = 1 - STEP_SECONDS / 3600
 """The decay factor per step, so that the latency baseline covers about an hour."""
 _PLUGINS: Final = {
     Reason.PLUGIN_FAILED: (
@@ -77,14 +77,14 @@ class AppMinute:
         """Whether all counts are empty."""
         return not (self.hosts or self.refused or self.errors or self.unanswered)
 
-    def total(self, *, everywhere: bool = True) -> HostCounts:
+    def total(self, *, all_clusters: bool = True) -> HostCounts:
         """Return the totals across all hosts.
 
         Unless `all_clusters` is set, failures and durations cover only this cluster.
         """
         total = HostCounts()
         for host_id, host in self.hosts.items():
-            if host_id or everywhere:
+            if host_id or all_clusters:
                 total.add(host)
             else:
                 total.add_requests(host)
@@ -99,19 +99,19 @@ class TrafficWatch:
 
     def __init__(self, now: float) -> None:
         self.history = TrafficHistory()
-        self._total = self._told = (0, 0)
+        self._total = self._previous_total = (0, 0)
         self._ended: deque[tuple[TrafficCounts, int, int]] = deque(maxlen=STEPS)
         self._steps: deque[TrafficCounts] = deque((TrafficCounts(),))
-        self._next = now + STEP
+        self._next = now + STEP_SECONDS
         self._minute: dict[str, AppMinute] = {}
-        self._usual: dict[str, dict[int, float]] = {}
+        self._baseline: dict[str, dict[int, float]] = {}
         self._due: dict[str, None] = {}
-        self._found: dict[str, list[PartFault]] = {}
+        self._findings_by_app: dict[str, list[Finding]] = {}
 
     @property
     def ended(self) -> float:
         """The end of the last step in `history`."""
-        return self._next - STEP
+        return self._next - STEP_SECONDS
 
     def add(self, counts: TrafficCounts, now: float, total: tuple[int, int] = (0, 0)) -> None:
         """Add a process's counts since its last report.
@@ -124,13 +124,13 @@ class TrafficWatch:
         for app_id, _ in added.refused:
             self._minute[app_id].refused_at = now
 
-    def faults(
+    def findings(
         self,
         now: float,
         limit_of: Callable[[str], int],
         suspended: Callable[[str], bool],
         cause_of: CauseOf = lambda kind, app_id: "",
-    ) -> Iterator[PartFault]:
+    ) -> Iterator[Finding]:
         """Yield findings about apps and clients.
 
         Args:
@@ -139,30 +139,30 @@ class TrafficWatch:
             cause_of: Returns the latest cause of an error, by reason and app id.
         """
         while now >= self._next:
-            self._next += STEP
-            passed = self._total[0] - self._told[0], self._total[1] - self._told[1]
-            self._ended.append((self._steps[-1], *passed))
-            self._told = self._total
+            self._next += STEP_SECONDS
+            delta = self._total[0] - self._previous_total[0], self._total[1] - self._previous_total[1]
+            self._ended.append((self._steps[-1], *delta))
+            self._previous_total = self._total
             self._steps.append(TrafficCounts())
             if len(self._steps) > STEPS:
-                self._pass(self._steps.popleft())
-        self._due.update(dict.fromkeys(self._found))
-        for app_id in [*self._due][:AT_ONCE]:
+                self._expire_step(self._steps.popleft())
+        self._due.update(dict.fromkeys(self._findings_by_app))
+        for app_id in [*self._due][:APPS_PER_CHECK]:
             del self._due[app_id]
-            self._found.pop(app_id, None)
+            self._findings_by_app.pop(app_id, None)
             if (app := self._minute.get(app_id)) is None:
                 continue
             refused = app.errors.get(Reason.APP_SUSPENDED, 0)
-            faults = [*self._judge(app_id, app, now, limit_of, cause_of)]
+            findings = [*self._evaluate_app(app_id, app, now, limit_of, cause_of)]
             if refused and suspended(app_id):
                 facts = {"app": app_id, "refused": refused}
                 subject = Subject(SubjectKind.APP, app_id)
-                faults.append(PartFault(APP_SUSPENDED, facts, subject, requests=refused))
-            if faults:
-                self._found[app_id] = faults
-        yield from chain.from_iterable(self._found.values())
+                findings.append(Finding(APP_SUSPENDED, facts, subject, requests=refused))
+            if findings:
+                self._findings_by_app[app_id] = findings
+        yield from chain.from_iterable(self._findings_by_app.values())
 
-    def remember(self) -> Iterator[None]:
+    def update_history(self) -> Iterator[None]:
         """Add the completed steps to the history, yielding after each slice of work."""
         while self._ended:
             yield from self.history.add(*self._ended.popleft())
@@ -171,7 +171,7 @@ class TrafficWatch:
         """Return an app's traffic in the last minute."""
         return self._minute.get(app_id) or AppMinute()
 
-    def missed(self) -> set[str]:
+    def apps_without_hosts(self) -> set[str]:
         """Return the apps that had no host for at least one request in the last minute."""
         errors = (key for step in self._steps for key in step.errors)
         return {app_id for app_id, reason in errors if reason == Reason.NO_UPSTREAM}
@@ -190,54 +190,54 @@ class TrafficWatch:
             if not app.hosts[host_id].requests:
                 del app.hosts[host_id]
         for (app_id, client), count in counts.refused.items():
-            add_up(self._minute.setdefault(app_id, AppMinute()).refused, client, sign * count)
+            adjust_count(self._minute.setdefault(app_id, AppMinute()).refused, client, sign * count)
         for (app_id, reason), count in counts.errors.items():
-            add_up(self._minute.setdefault(app_id, AppMinute()).errors, reason, sign * count)
+            adjust_count(self._minute.setdefault(app_id, AppMinute()).errors, reason, sign * count)
         for (app_id, host_id), count in counts.unanswered.items():
-            add_up(self._minute.setdefault(app_id, AppMinute()).unanswered, host_id, sign * count)
+            adjust_count(self._minute.setdefault(app_id, AppMinute()).unanswered, host_id, sign * count)
         for app_id, _ in chain(counts.hosts, counts.refused, counts.errors, counts.unanswered):
             self._due[app_id] = None
-            left = self._minute.get(app_id)
-            if left is not None and left.is_empty:
+            minute = self._minute.get(app_id)
+            if minute is not None and minute.is_empty:
                 del self._minute[app_id]
 
-    def _pass(self, step: TrafficCounts) -> None:
+    def _expire_step(self, step: TrafficCounts) -> None:
         """Move a step out of the last minute and into the latency baseline."""
         self._apply(step, -1)
-        for app_id, times in list(self._usual.items()):
-            self._usual[app_id] = {bucket: count * _FADING for bucket, count in times.items()}
+        for app_id, times in list(self._baseline.items()):
+            self._baseline[app_id] = {bucket: count * _BASELINE_DECAY for bucket, count in times.items()}
             if sum(times.values()) < 1:
-                del self._usual[app_id]
+                del self._baseline[app_id]
         for (app_id, host_id), host in step.hosts.items():
             if host_id:
-                usual = self._usual.setdefault(app_id, {})
+                baseline = self._baseline.setdefault(app_id, {})
                 for bucket, count in host.times.items():
-                    usual[bucket] = usual.get(bucket, 0) + count
+                    baseline[bucket] = baseline.get(bucket, 0) + count
 
     # ---- one app ----
 
-    def _judge(
+    def _evaluate_app(
         self,
         app_id: str,
         app: AppMinute,
         now: float,
         limit_of: Callable[[str], int],
         cause_of: CauseOf,
-    ) -> Iterator[PartFault]:
+    ) -> Iterator[Finding]:
         # Hosts in other clusters are evaluated by those clusters' gateways.
-        total = app.total(everywhere=False)
-        if app.refused and now - app.refused_at < CALM:
-            yield _limited(app_id, app.refused, total.requests, limit_of(app_id))
-        yield from _plugins(app_id, app.errors, total.requests, cause_of)
+        total = app.total(all_clusters=False)
+        if app.refused and now - app.refused_at < RATE_LIMIT_QUIET_SECONDS:
+            yield _rate_limited_finding(app_id, app.refused, total.requests, limit_of(app_id))
+        yield from _plugin_findings(app_id, app.errors, total.requests, cause_of)
         yield from self._failing_hosts(app_id, app)
-        if total.requests >= LEAST:
-            if total.failed >= FAILING * total.requests:
-                yield _failing(app_id, app, total)
-            usual = self._usual.get(app_id, {})
-            if sum(usual.values()) >= LEAST:
-                yield from _slow(app_id, app, total, median_ms(usual))
+        if total.requests >= MIN_REQUESTS:
+            if total.failed >= FAILURE_RATE_THRESHOLD * total.requests:
+                yield _failing_app_finding(app_id, app, total)
+            baseline = self._baseline.get(app_id, {})
+            if sum(baseline.values()) >= MIN_REQUESTS:
+                yield from _slow_findings(app_id, app, total, median_ms(baseline))
 
-    def _failing_hosts(self, app_id: str, app: AppMinute) -> Iterator[PartFault]:
+    def _failing_hosts(self, app_id: str, app: AppMinute) -> Iterator[Finding]:
         """Yield a finding for each host whose latest requests have all failed.
 
         The load balancer sends such a host so few requests that the app's error rate stays low.
@@ -249,7 +249,7 @@ class TrafficWatch:
             throttled = len(working) > (host_id in working)
             # The errors of an app's only host are those of the app, which `app_failing` reports.
             if (errors + unanswered if throttled else unanswered) >= CONSECUTIVE_FAILURES:
-                yield _failing_host(app_id, host_id, errors, unanswered, throttled=throttled)
+                yield _failing_host_finding(app_id, host_id, errors, unanswered, throttled=throttled)
 
     def _failure_streak(self, app_id: str, host_id: str) -> tuple[int, int]:
         """Return a host's 5xx and missing responses since the last step with a success."""
@@ -269,9 +269,9 @@ def _successes(host: HostCounts) -> int:
     return sum(host.statuses[1:5])
 
 
-def _failing_host(
+def _failing_host_finding(
     app_id: str, host_id: str, errors: int, unanswered: int, *, throttled: bool
-) -> PartFault:
+) -> Finding:
     kinds = (("a 5xx status", errors), ("no response", unanswered))
     fix = f"Check the app on {host_id}."
     effect = "Clients get errors or timeouts."
@@ -289,37 +289,37 @@ def _failing_host(
         "next": fix,
     }
     subject = Subject(SubjectKind.HOST, host_id)
-    return PartFault(HOST_FAILING, facts, subject, requests=errors + unanswered)
+    return Finding(HOST_FAILING, facts, subject, requests=errors + unanswered)
 
 
-def _is_slow(host: HostCounts, usual: float) -> bool:
-    now = median_ms(host.times)
-    return host.requests >= LEAST and now >= SLOWER * usual and now >= usual + SLOWER_BY
+def _is_slow(host: HostCounts, baseline: float) -> bool:
+    median = median_ms(host.times)
+    return host.requests >= MIN_REQUESTS and median >= SLOW_FACTOR * baseline and median >= baseline + SLOW_MARGIN_MS
 
 
-def _slow(app_id: str, app: AppMinute, total: HostCounts, usual: float) -> Iterator[PartFault]:
+def _slow_findings(app_id: str, app: AppMinute, total: HostCounts, baseline: float) -> Iterator[Finding]:
     """Yield a finding if the app or one of its hosts is slow."""
-    slow = [host_id for host_id, host in app.hosts.items() if host_id and _is_slow(host, usual)]
-    if not slow and not _is_slow(total, usual):
+    slow = [host_id for host_id, host in app.hosts.items() if host_id and _is_slow(host, baseline)]
+    if not slow and not _is_slow(total, baseline):
         return
     worst = max(slow, key=lambda host_id: median_ms(app.hosts[host_id].times), default="")
-    one_of_many = len(slow) == 1 < len(app.hosts.keys() - {""})
-    counts = app.hosts[worst] if one_of_many else total
+    single_host = len(slow) == 1 < len(app.hosts.keys() - {""})
+    counts = app.hosts[worst] if single_host else total
     facts = {
         "app": app_id,
         "now": _duration(median_ms(counts.times)),
-        "usual": _duration(usual),
-        "where": f". Only {worst} is slow" if one_of_many else "",
+        "usual": _duration(baseline),
+        "where": f". Only {worst} is slow" if single_host else "",
         "next": f"Drain the host, then check its machine: smartgw drain --host {worst}"
-        if one_of_many
+        if single_host
         else "Check the app's dependencies, such as its database.",
     }
     subject = Subject(SubjectKind.APP, app_id)
     # If the app's other hosts are as fast as usual, the gateway is not the cause.
-    yield PartFault(APP_SLOW, facts, subject, requests=counts.requests, alone=one_of_many)
+    yield Finding(APP_SLOW, facts, subject, requests=counts.requests, independent=single_host)
 
 
-def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int) -> PartFault:
+def _rate_limited_finding(app_id: str, clients: Mapping[str, int], requests: int, limit: int) -> Finding:
     refused = sum(clients.values())
     client = max(clients, key=clients.__getitem__)
     share = round(100 * clients[client] / refused)
@@ -335,7 +335,7 @@ def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int)
     # untrusted proxy.
     severity = Severity.INFO if share >= 50 else Severity.WARNING
     subject = Subject(SubjectKind.APP, app_id)
-    return PartFault(
+    return Finding(
         type=CLIENTS_RATE_LIMITED,
         facts=facts,
         subject=subject,
@@ -344,31 +344,31 @@ def _limited(app_id: str, clients: Mapping[str, int], requests: int, limit: int)
     )
 
 
-def _failing(app_id: str, app: AppMinute, total: HostCounts) -> PartFault:
+def _failing_app_finding(app_id: str, app: AppMinute, total: HostCounts) -> Finding:
     failing = [host_id for host_id, host in app.hosts.items() if host_id and host.failed]
-    one_of_many = len(failing) == 1 < len(app.hosts.keys() - {""})
+    single_host = len(failing) == 1 < len(app.hosts.keys() - {""})
     facts = {
         "app": app_id,
         "failed": total.failed,
         "requests": total.requests,
-        "where": f", all from {failing[0]}" if one_of_many else "",
+        "where": f", all from {failing[0]}" if single_host else "",
     }
     subject = Subject(SubjectKind.APP, app_id)
-    return PartFault(APP_FAILING, facts, subject, requests=total.failed)
+    return Finding(APP_FAILING, facts, subject, requests=total.failed)
 
 
-def _plugins(
+def _plugin_findings(
     app_id: str, errors: Mapping[str, int], requests: int, cause_of: CauseOf
-) -> Iterator[PartFault]:
+) -> Iterator[Finding]:
     """Yield a finding if a plugin fails for many of an app's requests."""
-    for reason, (what, step) in _PLUGINS.items():
+    for reason, (component, step) in _PLUGINS.items():
         failed = errors.get(reason, 0)
-        if failed >= FAILING * requests and (requests >= LEAST or failed >= MIN_PLUGIN_FAILURES):
+        if failed >= FAILURE_RATE_THRESHOLD * requests and (requests >= MIN_REQUESTS or failed >= MIN_PLUGIN_FAILURES):
             cause = cause_of(reason, app_id)
             advice = f"Last cause: {cause}. {step}" if cause else step
-            facts = {"app": app_id, "what": what, "failed": failed, "requests": requests}
+            facts = {"app": app_id, "what": component, "failed": failed, "requests": requests}
             subject = Subject(SubjectKind.APP, app_id)
-            yield PartFault(PLUGIN_FAILING, {**facts, "next": advice}, subject, requests=failed)
+            yield Finding(PLUGIN_FAILING, {**facts, "next": advice}, subject, requests=failed)
 
 
 def _duration(ms: float) -> str:

@@ -9,16 +9,16 @@ from array import array
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.base.telemetry.traffic_counts import HostCounts, TrafficCounts, quantile_ms
 
 STEPS: Final = 90
-STEPS_OF_GATEWAY: Final = 360
+GATEWAY_STEPS: Final = 360
 MAX_ROWS: Final = 2000
-SLICE: Final = 50
+ROWS_PER_SLICE: Final = 50
 """The number of rows updated before yielding to the event loop."""
 _CELLS: Final = ("requests", "failed", "median_ms", "p95_ms")
-_WHOLE: Final = ""
+_GATEWAY_ROW: Final = ""
 """The placeholder app id for gateway-wide rows."""
 
 RowKey = tuple[str, str | None]
@@ -36,37 +36,37 @@ class RecentRows:
     When the table is full, the rows with the lowest counts are evicted.
     """
 
-    def __init__(self, steps: int, width: int, most: int) -> None:
+    def __init__(self, steps: int, width: int, max_rows: int) -> None:
         self._steps = steps
         self._width = width
-        self._most = most
+        self._max_rows = max_rows
         self._rows: dict[RowKey, array[float]] = {}
         self._sums: dict[RowKey, float] = {}
-        self._known = 0
+        self._filled_steps = 0
 
     def add(self, step: Mapping[RowKey, Sequence[float]]) -> Iterator[None]:
         """Append a step, yielding after each slice. Rows whose counts are all zero are dropped."""
-        self._known = min(self._known + 1, self._steps)
-        nothing = (0.0,) * self._width
+        self._filled_steps = min(self._filled_steps + 1, self._steps)
+        zeros = (0.0,) * self._width
         for number, key in enumerate([*self._rows.keys() | step.keys()], 1):
             row = self._rows.get(key) or self._rows.setdefault(key, self._empty())
-            numbers = step.get(key, nothing)
+            numbers = step.get(key, zeros)
             self._sums[key] = self._sums.get(key, 0) + numbers[0] - row[0]
             if self._sums[key]:
                 del row[: self._width]
                 row.extend(numbers)
             else:
                 self._drop(key)
-            if number % SLICE == 0:
+            if number % ROWS_PER_SLICE == 0:
                 yield
-        if (above := len(self._rows) - self._most) > 0:
-            for key in heapq.nsmallest(above, self._sums, key=self._sums.__getitem__):
+        if (excess := len(self._rows) - self._max_rows) > 0:
+            for key in heapq.nsmallest(excess, self._sums, key=self._sums.__getitem__):
                 self._drop(key)
 
     def columns(self, key: RowKey) -> list[list[float]]:
         """Return a row's series by column, oldest first. An unknown row is all zeros."""
         row = self._rows.get(key) or self._empty()
-        first = self._width * (self._steps - self._known)
+        first = self._width * (self._steps - self._filled_steps)
         return [
             [round(value, 1) for value in row[first + n :: self._width]] for n in range(self._width)
         ]
@@ -93,8 +93,8 @@ class TrafficHistory:
     def __init__(self) -> None:
         self._apps = RecentRows(STEPS, len(_CELLS), MAX_ROWS)
         self._errors = RecentRows(STEPS, 1, MAX_ROWS)
-        self._gateway = RecentRows(STEPS_OF_GATEWAY, len(_CELLS), 1)
-        self._gateway_errors = RecentRows(STEPS_OF_GATEWAY, 1, len(Reason))
+        self._gateway = RecentRows(GATEWAY_STEPS, len(_CELLS), 1)
+        self._gateway_errors = RecentRows(GATEWAY_STEPS, 1, len(Reason))
 
     def add(self, step: TrafficCounts, requests: int, failed: int) -> Iterator[None]:
         """Append a step, yielding after each slice.
@@ -103,40 +103,40 @@ class TrafficHistory:
         failures for an app are added to `failed`.
         """
         apps: dict[str, HostCounts] = {}
-        whole = HostCounts()
+        gateway_total = HostCounts()
         rows: dict[RowKey, Sequence[float]] = {}
         for number, ((app_id, host_id), counts) in enumerate(step.hosts.items(), 1):
             rows[app_id, host_id] = _cells(counts)
             apps.setdefault(app_id, HostCounts()).add(counts)
-            whole.add(counts)
-            if number % SLICE == 0:
+            gateway_total.add(counts)
+            if number % ROWS_PER_SLICE == 0:
                 yield
         errors: dict[RowKey, Sequence[float]] = {}
         reasons: dict[RowKey, Sequence[float]] = {}
         for (app_id, reason), count in step.errors.items():
             errors[app_id, reason] = (count,)
-            reasons[_WHOLE, reason] = (reasons.get((_WHOLE, reason), (0,))[0] + count,)
+            reasons[_GATEWAY_ROW, reason] = (reasons.get((_GATEWAY_ROW, reason), (0,))[0] + count,)
             if app_id in apps and is_failure(reason):
                 apps[app_id].failed += count
-                if ANSWERS[Reason(reason)].status < 500:
+                if ERROR_SPECS[Reason(reason)].status < 500:
                     failed += count
         for number, (app_id, counts) in enumerate(apps.items(), 1):
             rows[app_id, None] = _cells(counts)
-            if number % SLICE == 0:
+            if number % ROWS_PER_SLICE == 0:
                 yield
-        whole.requests = requests
-        whole.failed = failed
+        gateway_total.requests = requests
+        gateway_total.failed = failed
         yield from self._apps.add(rows)
         yield from self._errors.add(errors)
-        yield from self._gateway.add({(_WHOLE, None): _cells(whole)})
+        yield from self._gateway.add({(_GATEWAY_ROW, None): _cells(gateway_total)})
         yield from self._gateway_errors.add(reasons)
 
-    def of(self, app_id: str, host_id: str | None = None) -> dict[str, Any]:
+    def for_app(self, app_id: str, host_id: str | None = None) -> dict[str, Any]:
         """Return the time series of an app or of one of its hosts, oldest first."""
-        return _shown(self._apps, self._errors, (app_id, host_id))
+        return _series_json(self._apps, self._errors, (app_id, host_id))
 
-    def wrong(
-        self, apps: Collection[str] | None, steps: int, also: Collection[Reason]
+    def failure_counts(
+        self, apps: Collection[str] | None, steps: int, extra_reasons: Collection[Reason]
     ) -> tuple[int, int]:
         """Return total and failed requests over the last steps.
 
@@ -144,18 +144,18 @@ class TrafficHistory:
         None, all apps are included.
         """
 
-        def of(rows: RecentRows, column: int) -> Iterator[tuple[str | None, int]]:
+        def totals(rows: RecentRows, column: int) -> Iterator[tuple[str | None, int]]:
             sums = rows.sums(column, steps)
             return ((name, count) for (app, name), count in sums if apps is None or app in apps)
 
-        ours = {*also, *(reason for reason, answer in ANSWERS.items() if answer.status >= 500)}
-        requests = sum(count for host, count in of(self._apps, 0) if host is None)
-        failed = sum(count for host, count in of(self._apps, 1) if host is not None)
-        return requests, failed + sum(count for why, count in of(self._errors, 0) if why in ours)
+        failure_reasons = {*extra_reasons, *(reason for reason, spec in ERROR_SPECS.items() if spec.status >= 500)}
+        requests = sum(count for host, count in totals(self._apps, 0) if host is None)
+        failed = sum(count for host, count in totals(self._apps, 1) if host is not None)
+        return requests, failed + sum(count for error_reason, count in totals(self._errors, 0) if error_reason in failure_reasons)
 
-    def of_gateway(self) -> dict[str, Any]:
+    def for_gateway(self) -> dict[str, Any]:
         """Return the gateway's time series, oldest first."""
-        return _shown(self._gateway, self._gateway_errors, (_WHOLE, None))
+        return _series_json(self._gateway, self._gateway_errors, (_GATEWAY_ROW, None))
 
 
 def _cells(counts: HostCounts) -> tuple[float, ...]:
@@ -163,7 +163,7 @@ def _cells(counts: HostCounts) -> tuple[float, ...]:
     return counts.requests, counts.failed, quantile_ms(times, 0.5), quantile_ms(times, 0.95)
 
 
-def _shown(rows: RecentRows, errors: RecentRows, key: RowKey) -> dict[str, Any]:
+def _series_json(rows: RecentRows, errors: RecentRows, key: RowKey) -> dict[str, Any]:
     app_id, host_id = key
     reasons = errors.names(app_id) if host_id is None else ()
     return {

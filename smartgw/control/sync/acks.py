@@ -6,13 +6,13 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import count
 
-from smartgw.base.rights import UNBOUNDED, ServiceRights
+from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRefusal
 from smartgw.state.buckets import BucketKind
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
-from smartgw.state.kinds import form_of, kind_at, kind_of, readable_forms, subject_of
+from smartgw.state.kinds import format_version_of, kind_at, kind_of, readable_formats, describe_key
 from smartgw.state.problems import BUCKET_LOST
 
 Reports = Iterable[tuple[GatewayReport, bool]]
@@ -20,7 +20,7 @@ Reports = Iterable[tuple[GatewayReport, bool]]
 
 
 @dataclass(slots=True)
-class GatewayAnswers:
+class AckResults:
     """Each gateway's result for one generation. Gateways are named `cluster/gateway`.
 
     Attributes:
@@ -32,7 +32,7 @@ class GatewayAnswers:
     silent: list[str] = field(default_factory=list)
     final: bool = True
 
-    def for_tenant(self, own: Collection[str], others: Collection[str]) -> "GatewayAnswers":
+    def for_tenant(self, own: Collection[str], others: Collection[str]) -> "AckResults":
         """Return the results, redacted for a tenant.
 
         The platform's gateways are numbered instead of named. Rejection details are removed,
@@ -43,22 +43,22 @@ class GatewayAnswers:
             others: The remote gateways of other tenants, which are omitted.
         """
         numbers = count(1)
-        shown = {
+        display_names = {
             name: name if name in own else f"platform/{next(numbers)}"
             for name in (*self.acked, *self.refused, *self.silent)
             if name not in others
         }
-        return GatewayAnswers(
-            [shown[name] for name in self.acked if name in shown],
+        return AckResults(
+            [display_names[name] for name in self.acked if name in display_names],
             {
-                shown[name]: refusal.model_copy(update={"detail": ""})
+                display_names[name]: refusal.model_copy(update={"detail": ""})
                 for name, refusal in self.refused.items()
-                if name in shown
+                if name in display_names
             },
-            [shown[name] for name in self.silent if name in shown],
+            [display_names[name] for name in self.silent if name in display_names],
         )
 
-    def members(self) -> dict[str, object]:
+    def as_json(self) -> dict[str, object]:
         """Return the results as JSON values."""
         refused = [
             {"gateway": name, "reason": refusal.reason, "detail": refusal.detail}
@@ -67,27 +67,27 @@ class GatewayAnswers:
         return {"acked": self.acked, "refused": refused, "silent": self.silent}
 
 
-def answers_to(
+def collect_acks(
     generation: int, lift: int, reports: Reports, earlier: Collection[int] = ()
-) -> GatewayAnswers:
+) -> AckResults:
     """Return the results so far. `lift` is the state's generation offset.
 
     A rejection of any of the `earlier` generations also counts.
     """
-    answers = GatewayAnswers()
+    results = AckResults()
     for report, current in sorted(reports, key=lambda pair: pair[0].name):
         state, answered = report.state, report.answered(lift)
         if answered is None or answered < generation:
-            answers.silent.append(report.name)
-            answers.final = answers.final and not current
+            results.silent.append(report.name)
+            results.final = results.final and not current
         elif state is not None and (refusal := state.refusal(generation, *earlier)) is not None:
-            answers.refused[report.name] = refusal
+            results.refused[report.name] = refusal
         else:
-            answers.acked.append(report.name)
-    return answers
+            results.acked.append(report.name)
+    return results
 
 
-def check_readable(desired: Desired, change: StateChange, reports: Reports) -> None:
+def check_readable(state: ConfigState, change: StateChange, reports: Reports) -> None:
     """Raise ChangeRefused if a running gateway is too old to read a record in the change.
 
     A record that the gateway already cannot read may still change, so that a key can always be
@@ -96,35 +96,35 @@ def check_readable(desired: Desired, change: StateChange, reports: Reports) -> N
     needed: dict[tuple[str, int, tuple[str, ...]], str] = {}
     for key, record in change.items():
         if record is not None:
-            before, kind, form = desired.record(key), kind_of(key), form_of(record)
-            if form > max(int(kind_at(key).baseline), 0 if before is None else form_of(before)):
-                needed.setdefault((kind, form, desired.tenants_of(record)), key)
+            before, kind, schema_version = state.record(key), kind_of(key), format_version_of(record)
+            if schema_version > max(int(kind_at(key).baseline), 0 if before is None else format_version_of(before)):
+                needed.setdefault((kind, schema_version, state.tenants_of(record)), key)
     reporting = [report for report, current in reports if current] if needed else []
     author = authorship()
-    rights = UNBOUNDED if author is None else author.rights
-    if rights.sees(None):
+    rights = UNRESTRICTED_RIGHTS if author is None else author.rights
+    if rights.can_access(None):
         reporting = [report for report in reporting if not report.tenants]
-    for (kind, form, tenants), key in needed.items():
+    for (kind, schema_version, tenants), key in needed.items():
         # A remote gateway can block only its own tenants' writes.
-        getting = (one for one in reporting if not one.tenants or {*one.tenants} & {*tenants})
-        too_old = [one for one in getting if (one.reads or {}).get(kind, 0) < form]
-        older = sorted({one.name if _may_name(rights, one) else "a gateway" for one in too_old})
+        recipients = (candidate for candidate in reporting if not candidate.tenants or {*candidate.tenants} & {*tenants})
+        too_old = [candidate for candidate in recipients if (candidate.reads or {}).get(kind, 0) < schema_version]
+        older = sorted({candidate.name if _may_name(rights, candidate) else "a gateway" for candidate in too_old})
         if older:
             message = (
                 f"{', '.join(older[:10])} runs a version that is too old to read "
-                f"{subject_of(key)}; upgrade or stop it first"
+                f"{describe_key(key)}; upgrade or stop it first"
             )
             raise ChangeRefused("gateway_too_old", message, {"gateways": older})
 
 
-def check_not_lost(desired: Desired, change: StateChange, reports: Reports, bucket: str) -> None:
+def check_not_lost(state: ConfigState, change: StateChange, reports: Reports, bucket: str) -> None:
     """Raise ChangeRefused for the first write to a bucket that other gateways report as lost.
 
     A gateway that starts without a local copy mistakes a lost bucket for a new installation. Its
     first write would make the other gateways adopt that bucket and drop their copies.
     """
     is_data = BucketKind.STATE.is_data
-    if any(map(is_data, desired.records)) or not any(map(is_data, change)):
+    if any(map(is_data, state.records)) or not any(map(is_data, change)):
         return
     # A tenant may run a remote gateway, so its report must not block writes.
     trusted = (report for report, current in reports if current and not report.tenants)
@@ -139,10 +139,10 @@ def check_not_lost(desired: Desired, change: StateChange, reports: Reports, buck
 
 def _may_name(rights: ServiceRights, report: GatewayReport) -> bool:
     """Return whether a caller may see a gateway's name. Tenants see only their own gateways."""
-    return all(map(rights.sees, report.tenants or (None,)))
+    return all(map(rights.can_access, report.tenants or (None,)))
 
 
-class Acknowledgements:
+class AckTracker:
     """Reports the changes that this gateway applied, and waits for other gateways' results."""
 
     def __init__(self, context: Context) -> None:
@@ -152,9 +152,9 @@ class Acknowledgements:
         self._reported = asyncio.Event()
         heartbeat.reporters.append(self._report)
         heartbeat.on_report.append(self._on_report)
-        context.acceptance.on_report = heartbeat.report_now
-        if context.durable is not None:
-            context.durable.checks += (self._check_change,)
+        context.applier.on_report = heartbeat.report_now
+        if context.store is not None:
+            context.store.checks += (self._check_change,)
 
     async def wait(
         self,
@@ -162,7 +162,7 @@ class Acknowledgements:
         seconds: float,
         earlier: Collection[int] = (),
         tenants: Collection[str | None] = (),
-    ) -> GatewayAnswers:
+    ) -> AckResults:
         """Wait up to `seconds` for all gateways to apply or reject a generation.
 
         Args:
@@ -170,42 +170,42 @@ class Acknowledgements:
             tenants: The tenants whose records the change affects, if known. Remote gateways of
                 other tenants are not awaited.
         """
-        acceptance = self._context.acceptance
+        applier = self._context.applier
 
-        def so_far() -> GatewayAnswers:
-            concerned = (pair for pair in self._heartbeat.sharing() if pair[0].gets(tenants))
-            return answers_to(generation, acceptance.desired.lift, concerned, earlier)
+        def current_results() -> AckResults:
+            affected = (pair for pair in self._heartbeat.state_peers() if pair[0].receives_tenants(tenants))
+            return collect_acks(generation, applier.active_state.generation_offset, affected, earlier)
 
         requested = generation <= max(self._awaited, default=0)
         self._awaited.append(generation)
         try:
             if not requested:
-                acceptance.hurry(generation)
+                applier.expedite(generation)
                 self._heartbeat.report_now()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    while not so_far().final:
+                    while not current_results().final:
                         await self._reported.wait()
         finally:
             self._awaited.remove(generation)
-        return so_far()
+        return current_results()
 
-    def _check_change(self, desired: Desired, change: StateChange) -> None:
-        reports = self._heartbeat.sharing
-        check_readable(desired, change, reports())
-        check_not_lost(desired, change, reports(), self._context.settings.state.bucket)
+    def _check_change(self, state: ConfigState, change: StateChange) -> None:
+        reports = self._heartbeat.state_peers
+        check_readable(state, change, reports())
+        check_not_lost(state, change, reports(), self._context.settings.state.bucket)
 
     def _report(self) -> dict[str, object]:
         return {
-            "reads": readable_forms(),
-            "state": self._context.acceptance.report,
+            "reads": readable_formats(),
+            "state": self._context.applier.report,
             "awaits": max(self._awaited, default=0),
         }
 
     def _on_report(self, report: GatewayReport) -> None:
         if report.name != self._heartbeat.name and self._heartbeat.shares_state(report):
-            self._context.acceptance.hurry(report.awaits)
-            if report.state is not None and self._context.durable is not None:
-                self._context.durable.lift(report.state.lift)
+            self._context.applier.expedite(report.awaits)
+            if report.state is not None and self._context.store is not None:
+                self._context.store.offset(report.state.lift)
         self._reported.set()
         self._reported = asyncio.Event()

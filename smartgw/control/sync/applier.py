@@ -18,28 +18,28 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from smartgw.base.identity import own_identity
+from smartgw.base.identity import load_gateway_identity
 from smartgw.base.settings.core import Settings
-from smartgw.base.telemetry.problem import PartFault, Severity
-from smartgw.base.vault import Vault, make_vault, sealed_by
+from smartgw.base.telemetry.problem import Finding, Severity
+from smartgw.base.vault import Encryptor, load_encryptor, sealed_by
 from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport
 from smartgw.control.health.problems import CHANGE_REJECTED, GATEWAY_OUTDATED
-from smartgw.control.sync.nacks import JudgedChange, NackReason, Refusals
-from smartgw.state.desired import Desired, Skipped, StateDifference
-from smartgw.state.disk.bundle import Form
+from smartgw.control.sync.nacks import TrackedChange, NackReason, ChangeFilter
+from smartgw.state.desired import ConfigState, Skipped, StateDiff
+from smartgw.state.disk.bundle import SignedFormat
 from smartgw.state.interface import without_authorship
-from smartgw.state.kinds import all_kinds, decode, encode, subject_of
+from smartgw.state.kinds import all_kinds, decode, encode, describe_key
 from smartgw.state.view import OnChange
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import end, wait_at_most
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
-_FORM: Final = Form(b"smartgw-judged", b"smartgw/judged/v1", 1, 512 << 20)
+_FILE_FORMAT: Final = SignedFormat(b"smartgw-judged", b"smartgw/judged/v1", 1, 512 << 20)
 _log = logging.getLogger(__name__)
 
 
-class JudgedFile:
+class TrackedChangeFile:
     """A signed file that stores tracked changes. Raises OSError if it cannot be opened.
 
     The file is rewritten in place, which is fast enough to do before each change. A write survives
@@ -53,7 +53,7 @@ class JudgedFile:
         self._path = path
         self._identity = identity
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-        self._written: Sequence[JudgedChange] = ()
+        self._written: Sequence[TrackedChange] = ()
         self._stale = False  # the content is invalid, and would be reported at every start
         self._synced = True
         self._log = RateLimitedLogger(60.0, _log)
@@ -64,24 +64,24 @@ class JudgedFile:
             self.orphaned = False
         fcntl.flock(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
-    def read(self) -> list[JudgedChange]:
+    def read(self) -> list[TrackedChange]:
         """Return the stored changes, or an empty list if the file is invalid."""
         try:
-            size = min(os.fstat(self._descriptor).st_size, _FORM.most)
+            size = min(os.fstat(self._descriptor).st_size, _FILE_FORMAT.max_bytes)
             if data := os.pread(self._descriptor, size, 0):
                 # Leftover bytes from a longer previous write may follow.
-                body = _FORM.body(next(_FORM.split(data), data), self._identity.public_key)
-                self._written = tuple(map(_change_of, json.loads(body)))
+                body = _FILE_FORMAT.body(next(_FILE_FORMAT.split(data), data), self._identity.public_key)
+                self._written = tuple(map(_change_from_json, json.loads(body)))
         except (OSError, ValueError) as error:
             _log.warning("ignoring %s: %s", self._path, error)
             self._stale = isinstance(error, ValueError)
         return [*self._written]
 
-    def write(self, *changes: JudgedChange) -> None:
+    def write(self, *changes: TrackedChange) -> None:
         """Replace the contents if they differ. Failures are logged instead of raised."""
         if changes == self._written and not self._stale:
             return
-        data = _FORM.seal(json.dumps([*map(_members, changes)]).encode(), self._identity)
+        data = _FILE_FORMAT.seal(json.dumps([*map(_change_to_json, changes)]).encode(), self._identity)
         try:
             os.pwrite(self._descriptor, data, 0)
             if os.lseek(self._descriptor, 0, os.SEEK_END) > len(data):
@@ -103,36 +103,36 @@ class JudgedFile:
         os.close(self._descriptor)
 
 
-def _members(change: JudgedChange) -> dict[str, Any]:
+def _change_to_json(change: TrackedChange) -> dict[str, Any]:
     return {
         "generations": change.generations,
         "before": change.before,
-        "former": {key: one and encode(one).decode() for key, one in change.former.items()},
+        "former": {key: item and encode(item).decode() for key, item in change.former.items()},
         "reason": change.reason,
         "detail": change.detail,
-        "deaths": change.deaths,
+        "deaths": change.crashes,
     }
 
 
-def _change_of(members: dict[str, Any]) -> JudgedChange:
-    return JudgedChange(
-        generations=tuple(members["generations"]),
-        before=members["before"],
+def _change_from_json(fields: dict[str, Any]) -> TrackedChange:
+    return TrackedChange(
+        generations=tuple(fields["generations"]),
+        before=fields["before"],
         former={
-            key: text and decode(key, text.encode()) for key, text in members["former"].items()
+            key: text and decode(key, text.encode()) for key, text in fields["former"].items()
         },
-        reason=members["reason"] and NackReason(members["reason"]),
-        detail=members["detail"],
-        deaths=members["deaths"],
+        reason=fields["reason"] and NackReason(fields["reason"]),
+        detail=fields["detail"],
+        crashes=fields["deaths"],
     )
 
 
 RETRY_SECONDS: Final = 30.0
-LATE_SECONDS: Final = 10.0
+SLOW_APPLY_SECONDS: Final = 10.0
 """A gateway that takes longer than this to apply a change is degraded."""
-PAUSES: Final = (1.0, 5.0)
+REPORT_PAUSE_SECONDS: Final = (1.0, 5.0)
 """The minimum and maximum seconds between reports when no one is waiting for them."""
-_RECORDS_A_SECOND: Final = 20_000
+_RECORDS_PER_SECOND: Final = 20_000
 """Computing the state version takes time, so the pause grows by a second per this many records."""
 _RECENT_BATCHES: Final = 64
 
@@ -140,7 +140,7 @@ _Batches = Reversible[tuple[int, Sequence[str]]]
 """The generation and keys of recent changes that wrote several records, oldest first."""
 
 
-class Accepting(Protocol):
+class ApplierHost(Protocol):
     """The parts of the gateway that `ChangeApplier` depends on."""
 
     settings: Settings
@@ -149,7 +149,7 @@ class Accepting(Protocol):
         """Wait until the latest state is applied in all processes and on disk. Raises OSError."""
 
 
-class Acceptance:
+class ChangeApplier:
     """Applies changes to the shared state, holding back any that this gateway rejects.
 
     Call `start`, then `apply` for each new state, and finally `stop`. `on_change` receives each
@@ -162,7 +162,7 @@ class Acceptance:
 
     def __init__(
         self,
-        gateway: Accepting,
+        gateway: ApplierHost,
         on_change: OnChange,
         audit: Callable[[str, dict[str, object]], None],
     ) -> None:
@@ -171,72 +171,72 @@ class Acceptance:
         self._audit = audit
         self._gateway = gateway
         self._on_change = on_change
-        self._refusals = Refusals(self.has_file)
-        self._files: tuple[JudgedFile, JudgedFile] | None = None
+        self._refusals = ChangeFilter(self.has_file)
+        self._files: tuple[TrackedChangeFile, TrackedChangeFile] | None = None
         self._due = asyncio.Event()
-        self._hurried = asyncio.Event()
-        self._awaited = self._on_disk = self._deaths = 0
-        self._unapplied: StateDifference | None = None
+        self._expedited = asyncio.Event()
+        self._awaited = self._on_disk = self._crashes = 0
+        self._unapplied: StateDiff | None = None
         self._batches: deque[tuple[int, Sequence[str]]] = deque(maxlen=_RECENT_BATCHES)
         self._retried_at = time.monotonic()
-        self._answering_since: float | None = None
+        self._applying_since: float | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def start(self, restored: Desired | None) -> None:
+    def start(self, restored: ConfigState | None) -> None:
         """Resume where the previous process left off. `restored` is its saved state."""
         self._task = asyncio.create_task(self._run(), name="acceptance")
         settings, refusals = self._gateway.settings, self._refusals
         # Ignore errors: the state snapshot is in the same directory and already reports them.
         with contextlib.suppress(OSError, KeyFileError):
-            if (folder := settings.state.dir) and (identity := own_identity(settings)):
-                refused = JudgedFile(folder / "changes.held", identity)
-                trial = JudgedFile(folder / "changes.trial", identity)
-                self._files = refused, trial
+            if (folder := settings.state.dir) and (identity := load_gateway_identity(settings)):
+                refused = TrackedChangeFile(folder / "changes.held", identity)
+                probation = TrackedChangeFile(folder / "changes.trial", identity)
+                self._files = refused, probation
                 refusals.refused = refused.read()
-                refusals.trial = next(iter(trial.read()), None)
-                if trial.orphaned:
-                    refusals.died(time.monotonic())
+                refusals.probation = next(iter(probation.read()), None)
+                if probation.orphaned:
+                    refusals.record_crash(time.monotonic())
         if restored is not None:
-            self.follow(restored, restored.whole())
+            self.apply(restored, restored.full_diff())
 
-    def leave(self) -> None:
+    def release_files(self) -> None:
         """Release the files to the next process. A later crash is not blamed on any change."""
-        self._refusals.trial = None
-        self._keep()
+        self._refusals.probation = None
+        self._persist()
         files, self._files = self._files, None
         for file in files or ():
             file.close()
 
     async def stop(self) -> None:
         """Shut down gracefully."""
-        await end(self._task)
-        self.leave()
+        await cancel_and_wait(self._task)
+        self.release_files()
 
     # ---- state changes ----
 
     @property
-    def desired(self) -> Desired:
+    def active_state(self) -> ConfigState:
         """The active state."""
-        return self._refusals.in_force
+        return self._refusals.active
 
-    def follow(self, wanted: Desired, difference: StateDifference) -> None:
+    def apply(self, target: ConfigState, diff: StateDiff) -> None:
         """Apply a new state, except for the changes that this gateway rejects."""
         self._batches.extend(
-            (revision + wanted.lift, keys)
-            for revision, keys in difference.written.items()
+            (revision + target.generation_offset, keys)
+            for revision, keys in diff.written.items()
             if revision and len(keys) > 1
         )
-        self._apply(self._refusals.follow(wanted, difference, time.monotonic()))
+        self._apply(self._refusals.apply(target, diff, time.monotonic()))
 
-    def try_out(self, generation: int) -> bool:
+    def start_probation(self, generation: int) -> bool:
         """Put a generation on probation before applying it. Return False if it crashed before."""
-        allowed = self._refusals.try_out(generation, time.monotonic())
-        self._keep()
+        allowed = self._refusals.start_probation(generation, time.monotonic())
+        self._persist()
         return allowed
 
     def holds_back(self, key: str) -> bool:
         """Return whether the active record differs from the record in the shared state."""
-        return self.desired.record(key) != self._refusals.wanted.record(key)
+        return self.active_state.record(key) != self._refusals.target.record(key)
 
     def has_crashed(self, generation: int) -> bool:
         """Return whether a generation was rejected because it crashed a process."""
@@ -247,44 +247,44 @@ class Acceptance:
         if self._refusals.refused and self.report is not None:
             self._apply(self._refusals.retry(time.monotonic(), *NackReason))
 
-    def look(self, deaths: int) -> None:
+    def tick(self, crashes: int) -> None:
         """Run periodic work. Call once a second with the total number of worker crashes."""
         refusals, now = self._refusals, time.monotonic()
-        died, self._deaths = deaths > self._deaths, deaths
+        crashed, self._crashes = crashes > self._crashes, crashes
         if self.report is None:
             return
-        refusals.pass_time(now)
-        if died and refusals.trial and refusals.trial.reaches_workers:
-            self._apply(refusals.died(now))
+        refusals.tick(now)
+        if crashed and refusals.probation and refusals.probation.reaches_workers:
+            self._apply(refusals.record_crash(now))
         if self.report.refused and now >= self._retried_at + RETRY_SECONDS:
             self._retried_at = now
             self._apply(refusals.retry(now, NackReason.MISSING_PLUGIN))
-        self._keep()
+        self._persist()
 
-    def hurry(self, generation: int) -> None:
+    def expedite(self, generation: int) -> None:
         """Report immediately until this generation is processed, because a client is waiting."""
         self._awaited = max(self._awaited, generation)
         if self.report is None or self.report.answered < generation:
-            self._hurried.set()
+            self._expedited.set()
 
     def has_file(self, name: str) -> bool:
         """Return whether a Python plugin file exists on this gateway."""
         folder = self._gateway.settings.plugins.dir
         return folder is not None and os.path.isfile(folder / name)
 
-    def faults(self) -> Iterator[PartFault]:
+    def findings(self) -> Iterator[Finding]:
         """Yield current findings. Unreadable records and a full disk are reported elsewhere."""
-        report, since, settings = self.report, self._answering_since, self._gateway.settings
+        report, since, settings = self.report, self._applying_since, self._gateway.settings
         reported = () if report is None else report.refused
-        if locked := [one for one in reported if one.reason == NackReason.LOCKED_SECRET]:
+        if locked := [item for item in reported if item.reason == NackReason.LOCKED_SECRET]:
             facts: dict[str, object] = {
                 "generation": locked[0].generation,
                 "reason": "it cannot decrypt a secret (locked_secret)",
                 "effect": "On this gateway, requests to apps that use the secret get 503.",
                 "next": "Give the gateways of all clusters the same encryption.key_file.",
             }
-            yield PartFault(CHANGE_REJECTED, facts, severity=Severity.CRITICAL)
-        elif refused := [one for one in self._refusals.refused if one.former]:
+            yield Finding(CHANGE_REJECTED, facts, severity=Severity.CRITICAL)
+        elif refused := [item for item in self._refusals.refused if item.former]:
             facts = {
                 "generation": refused[-1].generations[-1],
                 "reason": refused[-1].reason,
@@ -294,103 +294,103 @@ class Acceptance:
                 ),
                 "next": "Run smartgw gateways for details.",
             }
-            yield PartFault(CHANGE_REJECTED, facts)
-        if report is not None and since is not None and time.monotonic() > since + LATE_SECONDS:
+            yield Finding(CHANGE_REJECTED, facts)
+        if report is not None and since is not None and time.monotonic() > since + SLOW_APPLY_SECONDS:
             facts = {
                 "cluster": settings.cluster,
                 "revision": report.answered - report.lift,
-                "wanted": self._refusals.wanted.revision,
+                "wanted": self._refusals.target.revision,
             }
-            yield PartFault(GATEWAY_OUTDATED, facts)
+            yield Finding(GATEWAY_OUTDATED, facts)
 
-    def _apply(self, difference: StateDifference) -> None:
+    def _apply(self, diff: StateDiff) -> None:
         # Persist first, in case the change crashes the process.
-        self._keep()
+        self._persist()
         if self._unapplied is not None:
-            difference |= self._unapplied
+            diff |= self._unapplied
         # If applying fails, keep the diff, because the next change's ACK also covers this change.
-        self._unapplied = difference
+        self._unapplied = diff
         with without_authorship():
-            self._on_change(self.desired, difference)
+            self._on_change(self.active_state, diff)
         self._unapplied = None
         self._due.set()
 
-    def _keep(self) -> None:
+    def _persist(self) -> None:
         if self._files is not None:
-            refused, trial = self._files
+            refused, probation = self._files
             refused.write(*self._refusals.refused)
-            trial.write(*filter(None, (self._refusals.trial,)))
+            probation.write(*filter(None, (self._refusals.probation,)))
 
     # ---- the report ----
 
     async def _run(self) -> None:
-        least, most = PAUSES
+        min_pause, max_pause = REPORT_PAUSE_SECONDS
         while True:
             await self._due.wait()
             self._due.clear()
             if self._unapplied is not None:
                 continue
             try:
-                self._tell(await self._answer())
+                self._publish_report(await self._build_report())
             except Exception:  # an internal error must not stop reporting permanently
                 _log.exception("failed to report the outcome of a change")
-            self._hurried.clear()
-            self.hurry(self._awaited)
-            pause = min(most, least + len(self.desired.records) / _RECORDS_A_SECOND)
-            await wait_at_most(self._hurried, pause)
+            self._expedited.clear()
+            self.expedite(self._awaited)
+            pause = min(max_pause, min_pause + len(self.active_state.records) / _RECORDS_PER_SECOND)
+            await wait_at_most(self._expedited, pause)
 
-    async def _answer(self) -> StateReport:
+    async def _build_report(self) -> StateReport:
         """Return the report for the current state, once it is applied and on disk."""
-        wanted, in_force = self._refusals.wanted, self.desired
-        held = [one for one in self._refusals.refused if one.former]
+        target, active = self._refusals.target, self.active_state
+        held = [item for item in self._refusals.refused if item.former]
         refused = [
-            ReportedRefusal(generation=generation, reason=str(one.reason), detail=one.detail[:256])
-            for one in held
-            for generation in one.generations
+            ReportedRefusal(generation=generation, reason=str(item.reason), detail=item.detail[:256])
+            for item in held
+            for generation in item.generations
         ]
         batches = tuple(self._batches)
-        refused += _unreadable(wanted, batches)
-        self._answering_since = time.monotonic()
+        refused += _unreadable_records(target, batches)
+        self._applying_since = time.monotonic()
         try:
             if self._files is not None:
                 await self._files[0].sync()  # the previous records of rejected changes
             await self._gateway.settle()
-            self._on_disk = wanted.generation
+            self._on_disk = target.generation
         except OSError as error:
             lost = partial(ReportedRefusal, reason=NackReason.NOT_ON_DISK, detail=str(error)[:256])
-            refused.append(lost(generation=wanted.generation, since=self._on_disk + 1))
+            refused.append(lost(generation=target.generation, since=self._on_disk + 1))
         finally:
-            self._answering_since = None
+            self._applying_since = None
         desired_version, version, counts, locked = await asyncio.to_thread(
             lambda: (
-                wanted.version,
-                in_force.version,
-                in_force.checksums.counts,
-                [*_locked(wanted, self._can_decrypt, batches)],
+                target.version,
+                active.version,
+                active.checksums.counts,
+                [*_undecryptable_secrets(target, self._can_decrypt, batches)],
             )
         )
         refused += locked
         last_good = None if self.report is None else self.report.last_good_version
         return StateReport(
-            generation=min((one.before for one in held), default=wanted.generation),
+            generation=min((item.before for item in held), default=target.generation),
             version=version,
-            desired_generation=wanted.generation,
+            desired_generation=target.generation,
             desired_version=desired_version,
             last_good_version=last_good if refused else version,
-            lift=wanted.lift,
+            lift=target.generation_offset,
             counts={kind[:256]: count for kind, count in [*counts.items()][:64]},
-            refused=tuple(heapq.nlargest(MAX_REFUSALS, refused, key=lambda one: one.generation)),
+            refused=tuple(heapq.nlargest(MAX_REFUSALS, refused, key=lambda item: item.generation)),
         )
 
     @cached_property
-    def _vault(self) -> Vault | None:
-        return make_vault(self._gateway.settings)
+    def _encryptor(self) -> Encryptor | None:
+        return load_encryptor(self._gateway.settings)
 
     def _can_decrypt(self, sealed: str) -> bool:
-        vault = self._vault
-        return vault is not None and sealed_by(sealed) in (vault.key_id, vault.second)
+        encryptor = self._encryptor
+        return encryptor is not None and sealed_by(sealed) in (encryptor.key_id, encryptor.second)
 
-    def _tell(self, report: StateReport) -> None:
+    def _publish_report(self, report: StateReport) -> None:
         before, self.report = self.report, report
         for refusal in report.refused:
             if before is None or refusal not in before.refused:
@@ -413,29 +413,29 @@ def _generation_of(key: str, written: int, batches: _Batches) -> int:
     return written
 
 
-def _locked(
-    wanted: Desired, can_decrypt: Callable[[str], bool], batches: _Batches
+def _undecryptable_secrets(
+    target: ConfigState, can_decrypt: Callable[[str], bool], batches: _Batches
 ) -> Iterator[ReportedRefusal]:
     """Yield a rejection for each use of a secret that this gateway cannot decrypt."""
     for staging in filter(None, (kind.staging for kind in all_kinds())):
-        for secret, user in staging.locked(wanted, can_decrypt):
+        for secret, user in staging.locked(target, can_decrypt):
             yield ReportedRefusal(
                 generation=max(
-                    _generation_of(key, stored.revision + wanted.lift, batches)
+                    _generation_of(key, stored.revision + target.generation_offset, batches)
                     for key in (secret, user)
-                    if (stored := wanted.stored(key))
+                    if (stored := target.stored(key))
                 ),
                 reason=NackReason.LOCKED_SECRET,
-                detail=f"{subject_of(secret)}: set the same encryption.key_file on all gateways",
+                detail=f"{describe_key(secret)}: set the same encryption.key_file on all gateways",
             )
 
 
-def _unreadable(wanted: Desired, batches: _Batches) -> Iterator[ReportedRefusal]:
-    for key in heapq.nsmallest(MAX_REFUSALS, wanted.unreadable):
-        found = wanted.records.get(key)
-        assert isinstance(found, Skipped)
+def _unreadable_records(target: ConfigState, batches: _Batches) -> Iterator[ReportedRefusal]:
+    for key in heapq.nsmallest(MAX_REFUSALS, target.unreadable):
+        skipped = target.records.get(key)
+        assert isinstance(skipped, Skipped)
         yield ReportedRefusal(
-            generation=_generation_of(key, found.revision + wanted.lift, batches),
+            generation=_generation_of(key, skipped.revision + target.generation_offset, batches),
             reason=NackReason.BAD_RECORD,
-            detail=f"{subject_of(key)}: {found.reason}"[:256],
+            detail=f"{describe_key(key)}: {skipped.reason}"[:256],
         )

@@ -9,15 +9,15 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from smartgw.state.desired import Desired, StateChange, StateDifference
+from smartgw.state.desired import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import MAX_CHANGE
-from smartgw.state.kinds import HasFile, Record, Staging, all_kinds, claims_of, kind_at, subject_of
+from smartgw.state.kinds import HasFile, Record, Staging, all_kinds, claims_of, kind_at, describe_key
 
-TRIAL_SECONDS: Final = 60.0
+PROBATION_SECONDS: Final = 60.0
 """A crash within this many seconds of a change is attributed to that change."""
-DEATHS: Final = 2
+MAX_CRASHES: Final = 2
 _NO_STAGING: Final = Staging()
-_GENERATIONS: Final = 16
+_MAX_GENERATIONS: Final = 16
 """The maximum number of generations remembered for merged changes, in addition to the first."""
 
 
@@ -32,7 +32,7 @@ class NackReason(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class JudgedChange:
+class TrackedChange:
     """A change, or several interdependent changes, with the data needed to revert it.
 
     Attributes:
@@ -48,7 +48,7 @@ class JudgedChange:
     former: StateChange
     reason: NackReason | None = None
     detail: str = ""
-    deaths: int = 0
+    crashes: int = 0
 
     @property
     def reaches_workers(self) -> bool:
@@ -56,7 +56,7 @@ class JudgedChange:
         return not self.former or any(_staging(key).missing_file for key in self.former)
 
 
-class Refusals:
+class ChangeFilter:
     """Derives the active state from the target state. Times are monotonic.
 
     Attributes:
@@ -65,80 +65,80 @@ class Refusals:
     """
 
     def __init__(self, has_file: HasFile) -> None:
-        self.wanted = self.in_force = Desired()
-        self.refused: list[JudgedChange] = []
-        self.trial: JudgedChange | None = None
+        self.target = self.active = ConfigState()
+        self.refused: list[TrackedChange] = []
+        self.probation: TrackedChange | None = None
         self._has_file = has_file
-        self._begun = False
-        self._trial_ends = 0.0
+        self._initialized = False
+        self._probation_ends = 0.0
         self._held: StateChange = {}
-        self._holding = StateDifference()
+        self._holding = StateDiff()
 
-    def follow(self, wanted: Desired, difference: StateDifference, now: float) -> StateDifference:
+    def apply(self, target: ConfigState, diff: StateDiff, now: float) -> StateDiff:
         """Evaluate the changes that led to a new state, and return the diff of `active`."""
-        before, self.wanted = self.wanted, wanted
-        if self._begun:
-            self._take(self._changes(before, difference), now)
-            self._follow_tenants(difference)
+        before, self.target = self.target, target
+        if self._initialized:
+            self._process(self._changes(before, diff), now)
+            self._handle_tenant_moves(diff)
         else:
-            self._begin(now)
-        return self._put_in_force(difference)
+            self._initialize(now)
+        return self._activate(diff)
 
-    def retry(self, now: float, *reasons: NackReason) -> StateDifference:
+    def retry(self, now: float, *reasons: NackReason) -> StateDiff:
         """Reevaluate changes rejected for these reasons, and return the diff of `active`."""
-        again = [one for one in self.refused if one.reason in reasons and one.former]
-        self.refused = [one for one in self.refused if one not in again]
-        self._judge(again, now)
-        return self._put_in_force(StateDifference())
+        retried = [item for item in self.refused if item.reason in reasons and item.former]
+        self.refused = [item for item in self.refused if item not in retried]
+        self._evaluate(retried, now)
+        return self._activate(StateDiff())
 
-    def died(self, now: float) -> StateDifference:
+    def record_crash(self, now: float) -> StateDiff:
         """Attribute a crash to the change on probation, and return the diff of `active`."""
-        if self.trial is not None:
-            self.trial = replace(self.trial, deaths=self.trial.deaths + 1)
-            self._trial_ends = now + TRIAL_SECONDS
-            if self.trial.deaths >= DEATHS:
+        if self.probation is not None:
+            self.probation = replace(self.probation, crashes=self.probation.crashes + 1)
+            self._probation_ends = now + PROBATION_SECONDS
+            if self.probation.crashes >= MAX_CRASHES:
                 detail = (
-                    f"a process crashed twice within {TRIAL_SECONDS:g} s of applying the change"
+                    f"a process crashed twice within {PROBATION_SECONDS:g} s of applying the change"
                 )
-                self.refused.append(replace(self.trial, reason=NackReason.CRASHED, detail=detail))
-                self.trial = None
-        return self._put_in_force(StateDifference())
+                self.refused.append(replace(self.probation, reason=NackReason.CRASHED, detail=detail))
+                self.probation = None
+        return self._activate(StateDiff())
 
-    def pass_time(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """End the probation period once it has elapsed."""
-        if self._begun and now >= self._trial_ends:
-            self.trial = None
+        if self._initialized and now >= self._probation_ends:
+            self.probation = None
 
-    def try_out(self, generation: int, now: float) -> bool:
+    def start_probation(self, generation: int, now: float) -> bool:
         """Put a rollout's generation on probation. Return False if it crashed before."""
         if self.has_crashed(generation):
             return False
-        self._try(JudgedChange((generation,), generation, {}), now)
+        self._put_on_probation(TrackedChange((generation,), generation, {}), now)
         return True
 
     def has_crashed(self, generation: int) -> bool:
         """Return whether a generation passed to `start_probation` was rejected."""
-        return any(generation in one.generations for one in self.refused)
+        return any(generation in item.generations for item in self.refused)
 
-    def _begin(self, now: float) -> None:
+    def _initialize(self, now: float) -> None:
         """Evaluate the initial state. `refused` holds the rejections from the previous process."""
-        self._begun = True
-        self._trial_ends = now + TRIAL_SECONDS
+        self._initialized = True
+        self._probation_ends = now + PROBATION_SECONDS
         self.refused = [
-            one
-            for one in self.refused
-            if one.reason is not NackReason.CRASHED
-            or all(self._generation(key) <= one.generations[-1] for key in one.former)
+            item
+            for item in self.refused
+            if item.reason is not NackReason.CRASHED
+            or all(self._generation(key) <= item.generations[-1] for key in item.former)
         ]
         self.retry(now, NackReason.MISSING_PLUGIN)
-        held = {key for one in self.refused for key in one.former}
-        for key in self.wanted.records:
-            if key not in held and (detail := self._lacking((key,))):
+        held = {key for item in self.refused for key in item.former}
+        for key in self.target.records:
+            if key not in held and (detail := self._missing_plugin((key,))):
                 # There are no previous rules to fall back to, so these rules fail closed.
-                generation, former = self._generation(key), _records(self.wanted, (key,))
+                generation, former = self._generation(key), _records(self.target, (key,))
                 reason = NackReason.MISSING_PLUGIN
                 self.refused.append(
-                    JudgedChange(
+                    TrackedChange(
                         generations=(generation,),
                         before=generation,
                         former=former,
@@ -148,16 +148,16 @@ class Refusals:
                 )
 
     def _generation(self, key: str) -> int:
-        stored = self.wanted.records.get(key)
-        return 0 if stored is None else stored.revision + self.wanted.lift
+        stored = self.target.records.get(key)
+        return 0 if stored is None else stored.revision + self.target.generation_offset
 
-    def _changes(self, before: Desired, difference: StateDifference) -> Iterator[JudgedChange]:
+    def _changes(self, before: ConfigState, diff: StateDiff) -> Iterator[TrackedChange]:
         """Yield the changes that need evaluation. Changes that only update facts always apply."""
-        wanted = self.wanted
-        for revision, written in difference.written.items():
-            generation = revision + wanted.lift if revision else wanted.generation
+        target = self.target
+        for revision, written in diff.written.items():
+            generation = revision + target.generation_offset if revision else target.generation
             # After a restart, the last changes may arrive again.
-            judged = [one.former for one in self.refused if one.generations[-1] >= generation]
+            already_rejected = [item.former for item in self.refused if item.generations[-1] >= generation]
             keys = [
                 key
                 for key in written
@@ -165,66 +165,66 @@ class Refusals:
                 and not kind_at(key).is_part
                 # An unreadable record disabled its app, so there is nothing to revert to.
                 and key not in before.unreadable
-                and not any(key in former for former in judged)
+                and not any(key in former for former in already_rejected)
             ]
-            records = ((key, before.record(key), wanted.record(key)) for key in keys)
+            records = ((key, before.record(key), target.record(key)) for key in keys)
             if all(_staging(key).with_facts(old, new) == new for key, old, new in records):
-                self._pass_facts(before, keys)
+                self._carry_over_facts(before, keys)
             else:
-                yield JudgedChange((generation,), before.generation, _records(self.in_force, keys))
+                yield TrackedChange((generation,), before.generation, _records(self.active, keys))
 
-    def _pass_facts(self, before: Desired, keys: Iterable[str]) -> None:
+    def _carry_over_facts(self, before: ConfigState, keys: Iterable[str]) -> None:
         """Copy newer facts into the saved previous records, so that a revert preserves them."""
 
-        def updated(change: JudgedChange, key: str) -> JudgedChange:
-            old, was, now = change.former.get(key), before.record(key), self.wanted.record(key)
-            if None not in (old, was, now):
+        def updated(change: TrackedChange, key: str) -> TrackedChange:
+            old, previous, current = change.former.get(key), before.record(key), self.target.record(key)
+            if None not in (old, previous, current):
                 return replace(
                     change,
-                    former={**change.former, key: _staging(key).with_later_facts(old, was, now)},
+                    former={**change.former, key: _staging(key).with_later_facts(old, previous, current)},
                 )
             return change
 
         for key in keys:
-            self.refused = [updated(one, key) for one in self.refused]
-            self.trial = self.trial and updated(self.trial, key)
+            self.refused = [updated(item, key) for item in self.refused]
+            self.probation = self.probation and updated(self.probation, key)
 
-    def _take(self, changes: Iterable[JudgedChange], now: float) -> None:
+    def _process(self, changes: Iterable[TrackedChange], now: float) -> None:
         new = [*changes]
-        if self.refused or self._lacking(key for change in new for key in change.former):
-            new = self._joined(new)
-        self._judge(new, now)
+        if self.refused or self._missing_plugin(key for change in new for key in change.former):
+            new = self._merge_dependent(new)
+        self._evaluate(new, now)
 
-    def _joined(self, changes: Iterable[JudgedChange]) -> list[JudgedChange]:
+    def _merge_dependent(self, changes: Iterable[TrackedChange]) -> list[TrackedChange]:
         """Merge changes that depend on each other or on rejected changes."""
-        joined: list[JudgedChange] = []
+        joined: list[TrackedChange] = []
         for change in changes:
-            shared = [one for one in (*self.refused, *joined) if self._builds_on(change, one)]
-            if shared:
-                self.refused = [one for one in self.refused if one not in shared]
-                joined = [one for one in joined if one not in shared]
-            joined.append(_as_one([*shared, change]))
+            dependencies = [item for item in (*self.refused, *joined) if self._depends_on(change, item)]
+            if dependencies:
+                self.refused = [item for item in self.refused if item not in dependencies]
+                joined = [item for item in joined if item not in dependencies]
+            joined.append(_merge_changes([*dependencies, change]))
         return joined
 
-    def _builds_on(self, later: JudgedChange, earlier: JudgedChange) -> bool:
+    def _depends_on(self, later: TrackedChange, earlier: TrackedChange) -> bool:
         """Return whether a change depends on an earlier change.
 
         It does if it writes the same record, references a record that the earlier change adds, or
         claims a name or deletes a record that the earlier change releases.
         """
-        wanted, former = self.wanted, earlier.former
+        target, former = self.target, earlier.former
         if not former.keys().isdisjoint(later.former):
             return True
-        needed = (other for key in later.former for other in wanted.references(key))
-        taken = {name for key in later.former for name in claims_of(wanted.record(key))}
-        deleted = {key for key in later.former if key not in wanted.records}
+        needed = (other for key in later.former for other in target.references(key))
+        claimed = {name for key in later.former for name in claims_of(target.record(key))}
+        deleted = {key for key in later.former if key not in target.records}
         return (
             any(key in former and former[key] is None for key in needed)
-            or any(taken.intersection(claims_of(record)) for record in former.values())
-            or any(deleted and deleted & self.in_force.references(key) for key in former)
+            or any(claimed.intersection(claims_of(record)) for record in former.values())
+            or any(deleted and deleted & self.active.references(key) for key in former)
         )
 
-    def _follow_tenants(self, difference: StateDifference) -> None:
+    def _handle_tenant_moves(self, diff: StateDiff) -> None:
         """Discard the previous versions of records that moved to another tenant, and their
         children.
 
@@ -234,82 +234,82 @@ class Refusals:
             key
             for kind in all_kinds()
             if kind.staging is not None
-            for key in difference.of(kind.prefix)
-            if (old := self.in_force.record(key)) and (new := self.wanted.record(key))
+            for key in diff.of(kind.prefix)
+            if (old := self.active.record(key)) and (new := self.target.record(key))
             if kind.tenants(old) != kind.tenants(new)
         }
 
-        def updated(change: JudgedChange) -> JudgedChange:
+        def updated(change: TrackedChange) -> TrackedChange:
             heads = (key for key in change.former if not kind_at(key).is_part)
             keys = (key for key in heads if key in moved or kind_at(key).parent(key) in moved)
-            return replace(change, former={**change.former, **_records(self.wanted, keys)})
+            return replace(change, former={**change.former, **_records(self.target, keys)})
 
         if moved:
             self.refused = [*map(updated, self.refused)]
-            self.trial = self.trial and updated(self.trial)
+            self.probation = self.probation and updated(self.probation)
 
-    def _judge(self, changes: Iterable[JudgedChange], now: float) -> None:
-        taken = []
+    def _evaluate(self, changes: Iterable[TrackedChange], now: float) -> None:
+        accepted = []
         for change in changes:
-            if detail := self._lacking(change.former):
+            if detail := self._missing_plugin(change.former):
                 reason = NackReason.MISSING_PLUGIN
                 self.refused.append(replace(change, reason=reason, detail=detail))
             else:
-                taken.append(change)
-        if taken:
-            self._try(_as_one(taken), now)
+                accepted.append(change)
+        if accepted:
+            self._put_on_probation(_merge_changes(accepted), now)
 
-    def _try(self, change: JudgedChange, now: float) -> None:
-        trial = self.trial
-        if trial is not None and trial.deaths:
-            again = change.generations[-1] <= trial.generations[-1]
-            if again or not self._builds_on(change, trial):
+    def _put_on_probation(self, change: TrackedChange, now: float) -> None:
+        probation = self.probation
+        if probation is not None and probation.crashes:
+            is_replay = change.generations[-1] <= probation.generations[-1]
+            if is_replay or not self._depends_on(change, probation):
                 return  # the earlier change remains the suspect
         # A larger change comes from a restore or a long outage, and is too big to keep for
         # reverting.
-        self.trial = change if len(change.former) <= 2 * MAX_CHANGE else None
-        self._trial_ends = now + TRIAL_SECONDS
+        self.probation = change if len(change.former) <= 2 * MAX_CHANGE else None
+        self._probation_ends = now + PROBATION_SECONDS
 
-    def _lacking(self, keys: Iterable[str]) -> str:
+    def _missing_plugin(self, keys: Iterable[str]) -> str:
         """Describe a plugin that these records need but is missing, or return an empty string."""
         for key in keys:
             missing_file = _staging(key).missing_file
-            if missing_file and (file := missing_file(self.wanted, key, self._has_file)):
-                return f"{subject_of(key)}: plugin file {file} not found in plugins.dir"
+            if missing_file and (file := missing_file(self.target, key, self._has_file)):
+                return f"{describe_key(key)}: plugin file {file} not found in plugins.dir"
         return ""
 
-    def _put_in_force(self, difference: StateDifference) -> StateDifference:
-        wanted = self.in_force = self.wanted
+    def _activate(self, diff: StateDiff) -> StateDiff:
+        target = self.active = self.target
         held = {
-            key: _staging(key).with_narrower_facts(record, wanted.record(key))
-            for one in self.refused
-            for key, record in one.former.items()
-            if key not in wanted.unreadable
+            key: _staging(key).with_narrower_facts(record, target.record(key))
+            for item in self.refused
+            for key, record in item.former.items()
+            if key not in target.unreadable
         }
-        released, self._holding = self._holding, StateDifference()
+        released, self._holding = self._holding, StateDiff()
         if held:
-            state, holding = wanted.after(held)
-            self.in_force = state
+            state, holding = target.with_change(held)
+            self.active = state
             self._holding = holding
         if held == self._held and released == self._holding:
-            return difference
+            return diff
         self._held = held
-        return replace(difference | released | self._holding, written=difference.written)
+        return replace(diff | released | self._holding, written=diff.written)
 
 
 def _staging(key: str) -> Staging:
     return kind_at(key).staging or _NO_STAGING
 
 
-def _records(desired: Desired, keys: Iterable[str]) -> Mapping[str, Record | None]:
+def _records(state: ConfigState, keys: Iterable[str]) -> Mapping[str, Record | None]:
     """Return the records for these keys, together with their parts."""
-    records = {key: desired.record(key) for key in keys}
+    records = {key: state.record(key) for key in keys}
     parts = [part for key, head in records.items() if head for part in kind_at(key).parts(head)]
-    return records | {key: desired.record(key) for key in parts}
+    return records | {key: state.record(key) for key in parts}
 
 
-def _as_one(changes: list[JudgedChange]) -> JudgedChange:
+def _merge_changes(changes: list[TrackedChange]) -> TrackedChange:
     """Merge several changes into one, keeping the earliest previous version of each record."""
-    first, *later = sorted({generation for one in changes for generation in one.generations})
-    former = {key: record for one in reversed(changes) for key, record in one.former.items()}
-    return JudgedChange((first, *later[-_GENERATIONS:]), min(one.before for one in changes), former)
+    first, *later = sorted({generation for item in changes for generation in item.generations})
+    former = {key: record for item in reversed(changes) for key, record in item.former.items()}
+    return TrackedChange((first, *later[-_MAX_GENERATIONS:]), min(item.before for item in changes), former)

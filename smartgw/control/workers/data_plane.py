@@ -7,12 +7,12 @@ from typing import Any, cast
 
 from smartgw.base.os.listeners import ListeningSocket
 from smartgw.base.settings.core import Settings
-from smartgw.base.telemetry.counters import Counters, add, exported
-from smartgw.base.telemetry.problem import PartFault, Severity
+from smartgw.base.telemetry.counters import Counters, add, export_counters
+from smartgw.base.telemetry.problem import Finding, Severity
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health.problems import WORKER_CRASHING
 from smartgw.control.workers.slot import Feed, LazyTable, PoolState, Retained, WorkerSlot
-from smartgw.proxy.explain import Question
+from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import POLL_SECONDS, AppLookup
@@ -22,7 +22,7 @@ from smartgw.proxy.worker.topics import (
     DECLARED_APPS,
     EXPLAIN,
     HOSTS,
-    IN_FORCE,
+    APPLIED_BARRIER,
     DeferredTopic,
     Event,
     Handlers,
@@ -65,7 +65,7 @@ class DataPlane:
     async def start(self) -> None:
         """Start the workers, and wait until they are running."""
 
-    async def there(self) -> None:
+    async def wait_started(self) -> None:
         """Wait until all workers have started.
 
         Raises:
@@ -79,9 +79,9 @@ class DataPlane:
         """Apply settings to new requests in every process."""
         self.local.reload(settings, api)
 
-    async def order(self, step: DrainStep) -> None:
+    async def run_drain_step(self, step: DrainStep) -> None:
         """Run a drain step. It also applies to workers that start later."""
-        await self.local.listeners.order(step)
+        await self.local.listeners.run_drain_step(step)
 
     # ---- publishing ----
 
@@ -133,9 +133,9 @@ class DataPlane:
         """Return a check of whether all serving workers have acknowledged the current value."""
         return lambda: True
 
-    async def in_force(self) -> None:
+    async def wait_applied(self) -> None:
         """Wait until everything published so far applies to new requests."""
-        await self.local.routes.in_force()
+        await self.local.routes.wait_until_applied()
 
     # ---- status ----
 
@@ -155,7 +155,7 @@ class DataPlane:
         return self.local.routes.table.filling
 
     @property
-    def places(self) -> list[str]:
+    def replica_ids(self) -> list[str]:
         """The replica id of each serving process."""
         return [self.local.process.place_id]
 
@@ -179,13 +179,13 @@ class DataPlane:
         """Return the counts by app and host since the last call."""
         return self.local.log.take_traffic()
 
-    def faults(self) -> Iterator[PartFault]:
+    def findings(self) -> Iterator[Finding]:
         """Yield the findings of the extensions and the workers."""
         return self.local.faults()
 
-    async def explain(self, question: Question) -> dict[str, Any] | None:
+    async def explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         """Explain how a request would be routed, or return None if no process responds."""
-        return await self.local.handlers.call(EXPLAIN, question)
+        return await self.local.handlers.call(EXPLAIN, query)
 
 
 class WorkerPool(DataPlane):
@@ -209,9 +209,9 @@ class WorkerPool(DataPlane):
         for slot in self.slots:
             slot.start()
         self._ticks = asyncio.create_task(self._tick(), name="workers")
-        await self.there()
+        await self.wait_started()
 
-    async def there(self) -> None:
+    async def wait_started(self) -> None:
         try:
             async with asyncio.timeout(START_SECONDS):
                 while not all(slot.serving.is_set() for slot in self.slots):
@@ -229,15 +229,15 @@ class WorkerPool(DataPlane):
         self._state.settings = settings
         self._state.api = api
         for slot in self.slots:
-            slot.send(self._state.configuration(slot.place_id))
+            slot.send(self._state.configuration(slot.replica_id))
 
-    async def order(self, step: DrainStep) -> None:
-        self._state.order(step)
+    async def run_drain_step(self, step: DrainStep) -> None:
+        self._state.run_drain_step(step)
         for slot in self.slots:
             if step is DrainStep.RESUME:
                 slot.start()
             if slot.feed is not None:
-                slot.feed.order(step)
+                slot.feed.run_drain_step(step)
 
     # ---- publishing ----
 
@@ -273,11 +273,11 @@ class WorkerPool(DataPlane):
         version = self._version(topic)
         return lambda: all(feed.acknowledged[topic.name] >= version for feed in self._serving())
 
-    async def in_force(self) -> None:
-        self.publish(IN_FORCE, None)
-        version = self._version(IN_FORCE)
+    async def wait_applied(self) -> None:
+        self.publish(APPLIED_BARRIER, None)
+        version = self._version(APPLIED_BARRIER)
         for slot in [slot for slot in self.slots if slot.feed is not None]:
-            while slot.feed and slot.feed.acknowledged[IN_FORCE.name] < version:  # noqa: ASYNC110
+            while slot.feed and slot.feed.acknowledged[APPLIED_BARRIER.name] < version:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
 
     def _retain(
@@ -319,8 +319,8 @@ class WorkerPool(DataPlane):
         return any(slot.report.filling for slot in self.slots if slot.serving.is_set())
 
     @property
-    def places(self) -> list[str]:
-        return [slot.place_id for slot in self.slots if slot.serving.is_set()]
+    def replica_ids(self) -> list[str]:
+        return [slot.replica_id for slot in self.slots if slot.serving.is_set()]
 
     @property
     def connections(self) -> int:
@@ -334,7 +334,7 @@ class WorkerPool(DataPlane):
 
     def counters(self) -> Counters:
         total = Counters()
-        add(total, exported(self.local.counters))
+        add(total, export_counters(self.local.counters))
         for slot in self.slots:
             add(total, slot.exited.counters, ended=True)
             add(total, slot.report.counters)
@@ -342,28 +342,28 @@ class WorkerPool(DataPlane):
 
     def log_lines(self) -> tuple[int, int]:
         reports = [report for slot in self.slots for report in (slot.report, slot.exited)]
-        return sum(one.log_written for one in reports), sum(one.log_dropped for one in reports)
+        return sum(item.log_written for item in reports), sum(item.log_dropped for item in reports)
 
     def take_traffic(self) -> TrafficCounts:
         traffic, self._state.traffic = self._state.traffic, TrafficCounts()
         return traffic
 
-    def faults(self) -> Iterator[PartFault]:
-        yield from super().faults()
+    def findings(self) -> Iterator[Finding]:
+        yield from super().findings()
         serving = sum(slot.serving.is_set() for slot in self.slots)
         if serving < len(self.slots):
             facts = {"serving": serving, "all": len(self.slots)}
             severity = None if serving else Severity.CRITICAL
-            yield PartFault(WORKER_CRASHING, facts, severity=severity)
+            yield Finding(WORKER_CRASHING, facts, severity=severity)
 
-    async def explain(self, question: Question) -> dict[str, Any] | None:
+    async def explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         for slot in self.slots:
             if slot.feed is not None and slot.serving.is_set():
                 with contextlib.suppress(TimeoutError, ConnectionError):
                     async with asyncio.timeout(EXPLAIN_SECONDS):
-                        answer = await slot.feed.channel.call(EXPLAIN, question)
-                    if answer is not None:
-                        return answer
+                        explanation = await slot.feed.channel.call(EXPLAIN, query)
+                    if explanation is not None:
+                        return explanation
         return None
 
     async def _tick(self) -> None:

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from smartgw.base.os import memory
 from smartgw.base.os.listeners import ListeningSocket
 from smartgw.base.settings.core import Settings
-from smartgw.base.telemetry.counters import Counters, add, exported
+from smartgw.base.telemetry.counters import Counters, add, export_counters
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.proxy.worker.channel import (
     Ack,
@@ -33,7 +33,7 @@ from smartgw.proxy.worker.channel import (
     Response,
     Signal,
 )
-from smartgw.proxy.worker.data_plane import ProcessConfig, new_place_id
+from smartgw.proxy.worker.data_plane import ProcessConfig, new_replica_id
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import (
     APPS,
@@ -96,7 +96,7 @@ class Feed:
         self._linked += linked
         self._wake.set()
 
-    def order(self, step: DrainStep) -> None:
+    def run_drain_step(self, step: DrainStep) -> None:
         """Send a drain step. A worker resumes only after it has received the full state."""
         self._resume_due = step is DrainStep.RESUME and not self._replayed
         if not self._resume_due:
@@ -108,7 +108,7 @@ class Feed:
         self.channel.send(Signal.ACCEPT if accepting() else Signal.STAND_BY)
         self._replayed = True
         if self._resume_due:
-            self.order(DrainStep.RESUME)
+            self.run_drain_step(DrainStep.RESUME)
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -121,7 +121,7 @@ class Feed:
             # Snapshot the values, because a later state could include only part of a newer change
             # (16.2).
             current = {topic: self._retained[topic] for topic in due}
-            for topic in sorted(due, key=lambda one: one.stage):
+            for topic in sorted(due, key=lambda item: item.stage):
                 value, version = current[topic]
                 if isinstance(topic, KeyedTopic):
                     for part in topic.split(due[topic], value.get):
@@ -139,21 +139,21 @@ class Feed:
         self.channel.send(message)
         # Let other tasks run even if the worker keeps up.
         await asyncio.sleep(0)
-        await self.channel.room()
+        await self.channel.wait_writable()
 
 
 _log = logging.getLogger(__name__)
 
-FIRST_SECONDS = 0.25
-MOST_SECONDS = 10.0
-CALM_SECONDS = 10.0
+MIN_RESTART_SECONDS = 0.25
+MAX_RESTART_SECONDS = 10.0
+STABLE_UPTIME_SECONDS = 10.0
 """A worker that ran at least this long is not considered to be in a crash loop."""
 SILENT_TICKS = 10
 STARTING_TICKS = 30
 """A new worker sends nothing until the interpreter has started, which is slow on a busy machine."""
 
 
-class Restarts:
+class RestartBackoff:
     """Applies exponential backoff to the restarts of a crashing worker.
 
     Attributes:
@@ -164,19 +164,19 @@ class Restarts:
         self.count = 0
         self._delay = 0.0
 
-    def died(self, lived: float) -> float:
+    def record_crash(self, uptime: float) -> float:
         """Record a crash, and return the restart delay in seconds, which is 0 after a
         long uptime.
         """
         self.count += 1
-        if lived >= CALM_SECONDS:
+        if uptime >= STABLE_UPTIME_SECONDS:
             self._delay = 0.0
         delay = self._delay
-        self._delay = min(MOST_SECONDS, max(FIRST_SECONDS, delay * 2))
+        self._delay = min(MAX_RESTART_SECONDS, max(MIN_RESTART_SECONDS, delay * 2))
         return delay
 
 
-class Silence:
+class Watchdog:
     """Detects a hung worker by counting supervisor ticks since its last message.
 
     Ticks are used instead of time, because this process cannot receive messages while it is
@@ -186,7 +186,7 @@ class Silence:
     def __init__(self) -> None:
         self._ticks_left = STARTING_TICKS
 
-    def heard(self) -> None:
+    def reset(self) -> None:
         """Restart the count after a message."""
         self._ticks_left = SILENT_TICKS
 
@@ -196,7 +196,7 @@ class Silence:
         return self._ticks_left < 0
 
 
-def _doing(pid: int | None) -> str:
+def _kernel_state(pid: int | None) -> str:
     """Describe a process's kernel state and wait channel, for logs."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -226,7 +226,7 @@ class PoolState:
     accepting: bool = False
     stopped: bool = False
 
-    def configuration(self, place_id: str) -> Configure:
+    def configuration(self, replica_id: str) -> Configure:
         """Return a worker's settings. Each process gets an equal part of the memory limit."""
         values = self.settings.model_dump(mode="json")
         mib = self.settings.limits.memory_mib
@@ -234,9 +234,9 @@ class PoolState:
         if limit is not None:
             part = limit // (self.settings.processes.workers + 1)
             values["limits"]["memory_mib"] = max(1, part >> 20)
-        return Configure(values, self.api, replace(self.process, place_id=place_id))
+        return Configure(values, self.api, replace(self.process, place_id=replica_id))
 
-    def order(self, step: DrainStep) -> None:
+    def run_drain_step(self, step: DrainStep) -> None:
         """Record a drain step, so that it applies to workers that start later."""
         if step is DrainStep.RETIRE:
             self.retiring = True
@@ -250,14 +250,14 @@ class PoolState:
 
 
 def _empty_report() -> Report:
-    return Report(exported(Counters()), TrafficCounts())
+    return Report(export_counters(Counters()), TrafficCounts())
 
 
 class WorkerSlot:
     """Keeps one worker process running.
 
     Attributes:
-        place_id: The current worker's `ProcessConfig.place_id`, or "" between two workers.
+        replica_id: The current worker's `ProcessConfig.place_id`, or "" between two workers.
         feed: The current worker's feed, or None between two workers.
         report: The current worker's last report.
         exited: The sum of the last reports of this slot's earlier workers.
@@ -265,17 +265,17 @@ class WorkerSlot:
 
     def __init__(self, number: int, pool: PoolState) -> None:
         self.number = number
-        self.place_id = ""
+        self.replica_id = ""
         self.feed: Feed | None = None
         self.serving = asyncio.Event()
-        self.restarts = Restarts()
+        self.restarts = RestartBackoff()
         self.report = self.exited = _empty_report()
         self._pool = pool
         self._process: asyncio.subprocess.Process | None = None
-        self._silence = Silence()
+        self._watchdog = Watchdog()
         self._next_report: asyncio.Future[None] | None = None
         self._supervisor: asyncio.Task[None] | None = None
-        self._responding: set[asyncio.Task[None]] = set()
+        self._response_tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
 
     @property
@@ -311,8 +311,8 @@ class WorkerSlot:
             return
         if self._process is None:
             self._supervisor.cancel()
-        _, late = await asyncio.wait([self._supervisor], timeout=timeout)
-        if late:
+        _, pending = await asyncio.wait([self._supervisor], timeout=timeout)
+        if pending:
             self._kill()
             await asyncio.wait([self._supervisor])
 
@@ -330,64 +330,64 @@ class WorkerSlot:
 
     def tick(self) -> None:
         """Kill the worker if it has been silent for too long. Called once a second."""
-        if self.feed is not None and self._silence.tick():
-            doing = _doing(self.pid)
+        if self.feed is not None and self._watchdog.tick():
+            kernel_state = _kernel_state(self.pid)
             _log.error(
-                "worker %d (pid %s%s) is not responding; killing it", self.number, self.pid, doing
+                "worker %d (pid %s%s) is not responding; killing it", self.number, self.pid, kernel_state
             )
             self._kill()
 
     async def _supervise(self) -> None:
         loop = asyncio.get_running_loop()
         while not (self._stopping or self._pool.stopped):
-            born = loop.time()
-            fault: Exception | None = None
+            started_at = loop.time()
+            failure: Exception | None = None
             try:
-                ended = await self._run_process()
+                outcome = await self._run_process()
             except OSError as error:
-                ended = f"could not be started: {error}"
+                outcome = f"could not be started: {error}"
             except Exception as error:  # an internal error must not leave the slot empty
-                ended, fault = f"was stopped after an internal error: {type(error).__name__}", error
+                outcome, failure = f"was stopped after an internal error: {type(error).__name__}", error
             self._clean_up()
             if self._stopping:
                 return
             if self._pool.stopped:
-                _log.info("worker %d %s; not restarting it during a drain", self.number, ended)
+                _log.info("worker %d %s; not restarting it during a drain", self.number, outcome)
                 return
-            delay = self.restarts.died(loop.time() - born)
+            delay = self.restarts.record_crash(loop.time() - started_at)
             _log.error(
-                "worker %d %s; restarting it in %.2f s", self.number, ended, delay, exc_info=fault
+                "worker %d %s; restarting it in %.2f s", self.number, outcome, delay, exc_info=failure
             )
             await asyncio.sleep(delay)
 
     async def _run_process(self) -> str:
-        ours, theirs = socket.socketpair()
+        parent_socket, child_socket = socket.socketpair()
         fds = [
             (f"--{listener.name}", listener.socket.fileno()) for listener in self._pool.listeners
         ]
         try:
-            with theirs:
+            with child_socket:
                 self._process = await asyncio.create_subprocess_exec(
                     sys.executable,
                     "-Pm",
                     "smartgw",
                     "worker",
                     "--channel",
-                    str(theirs.fileno()),
+                    str(child_socket.fileno()),
                     "--parent",
                     str(os.getpid()),
                     *(word for option, fd in fds for word in (option, str(fd))),
                     *(("--json",) if self._pool.as_json else ()),
                     stdin=asyncio.subprocess.DEVNULL,
-                    pass_fds=(theirs.fileno(), *(fd for _, fd in fds)),
+                    pass_fds=(child_socket.fileno(), *(fd for _, fd in fds)),
                 )
         except BaseException:
-            ours.close()
+            parent_socket.close()
             raise
-        self._silence = Silence()
+        self._watchdog = Watchdog()
         try:
             channel = Channel(self._receive, self._closed)
-            await channel.connect(ours)
+            await channel.connect(parent_socket)
             try:
                 await self._feed_until_exit(channel)
             finally:
@@ -395,34 +395,34 @@ class WorkerSlot:
         finally:
             self._kill()
             code = await self._process.wait()
-        how = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
-        return f"(pid {self.pid}) {how}"
+        exit_text = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
+        return f"(pid {self.pid}) {exit_text}"
 
     async def _feed_until_exit(self, channel: Channel) -> None:
         """Run a feed until the worker exits, and propagate any error from the feed."""
         assert self._process is not None
         pool = self._pool
-        self.place_id = new_place_id()
-        channel.send(pool.configuration(self.place_id))
+        self.replica_id = new_replica_id()
+        channel.send(pool.configuration(self.replica_id))
         self.feed = Feed(channel, pool.retained)
         if pool.retiring:
             channel.send(DrainStep.RETIRE)
         if self._stopping or pool.stopped:  # changed while the process was spawning
             channel.send(Signal.STOP)
-        feeding = asyncio.create_task(self.feed.run(lambda: pool.accepting))
-        ending = asyncio.create_task(self._process.wait())
+        feed_task = asyncio.create_task(self.feed.run(lambda: pool.accepting))
+        exit_task = asyncio.create_task(self._process.wait())
         try:
-            await asyncio.wait((feeding, ending), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((feed_task, exit_task), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in (feeding, ending):
+            for task in (feed_task, exit_task):
                 task.cancel()
-            error, _ = await asyncio.gather(feeding, ending, return_exceptions=True)
+            error, _ = await asyncio.gather(feed_task, exit_task, return_exceptions=True)
         # An OSError only means that the worker is exiting.
         if isinstance(error, Exception) and not isinstance(error, OSError):
             raise error
 
     def _receive(self, message: Message) -> None:
-        self._silence.heard()
+        self._watchdog.reset()
         match message:
             case Signal.STARTED:
                 self.serving.set()
@@ -431,21 +431,21 @@ class WorkerSlot:
             case Publication(name, value):
                 self._pool.handlers.dispatch(name, value)
             case Request():
-                task = asyncio.create_task(self._respond(message, self.place_id))
-                self._responding.add(task)
-                task.add_done_callback(self._responding.discard)
+                task = asyncio.create_task(self._respond(message, self.replica_id))
+                self._response_tasks.add(task)
+                task.add_done_callback(self._response_tasks.discard)
             case Report(traffic=traffic):
                 self._pool.traffic.add(traffic)
-                self._pool.traffic.wrong += traffic.wrong
+                self._pool.traffic.failed_requests += traffic.failed_requests
                 self._set_report(message)
 
-    async def _respond(self, request: Request, place_id: str) -> None:
+    async def _respond(self, request: Request, replica_id: str) -> None:
         response = await self._pool.handlers.dispatch_async(request.name, request.argument)
-        if place_id == self.place_id:
+        if replica_id == self.replica_id:
             self.send(Response(request.number, response))
         else:
             # The handler may have recorded something for the worker after its exit.
-            self._pool.handlers.notify(WORKER_EXITED, place_id)
+            self._pool.handlers.notify(WORKER_EXITED, replica_id)
 
     def _set_report(self, report: Report) -> None:
         self.report = report
@@ -469,13 +469,13 @@ class WorkerSlot:
         if self.feed is not None:
             self.feed.channel.fail_calls()
         self._process = self.feed = None
-        self._pool.handlers.notify(WORKER_EXITED, self.place_id)
-        self.place_id = ""
+        self._pool.handlers.notify(WORKER_EXITED, self.replica_id)
+        self.replica_id = ""
         counters = Counters()
         add(counters, self.exited.counters)
         add(counters, self.report.counters, ended=True)
         self.exited = self.exited._replace(
-            counters=exported(counters),
+            counters=export_counters(counters),
             log_written=self.exited.log_written + self.report.log_written,
             log_dropped=self.exited.log_dropped + self.report.log_dropped,
             cpu=self.cpu,

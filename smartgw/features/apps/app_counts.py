@@ -16,7 +16,7 @@ MAX_PAIRS: Final = 1000
 """Maximum number of (app, API key) pairs. Like `MAX_APPS` and `MAX_UPSTREAMS`, it is per tenant."""
 MAX_UPSTREAMS: Final = 10_000
 """Maximum number of (app, route, upstream) combinations."""
-_GUARANTEED: Final = 16
+_RESERVED_PER_TENANT: Final = 16
 """Number of label values of each kind reserved for a tenant, regardless of other tenants' usage."""
 CallLabels = tuple[str, str, int]
 """App id, caller and status."""
@@ -42,11 +42,11 @@ class AppCounts:
     def __init__(self, tenant_of: Callable[[str], str] = lambda _: "") -> None:
         """Create empty counters. `tenant_of` maps an app ID to its tenant."""
         self._tenant_of = tenant_of
-        self._app_quota = TableQuota(MAX_APPS, _GUARANTEED)
-        self._pair_quota = TableQuota(MAX_PAIRS, _GUARANTEED)
-        self._upstream_quota = TableQuota(MAX_UPSTREAMS, _GUARANTEED)
+        self._app_quota = TableQuota(MAX_APPS, _RESERVED_PER_TENANT)
+        self._pair_quota = TableQuota(MAX_PAIRS, _RESERVED_PER_TENANT)
+        self._upstream_quota = TableQuota(MAX_UPSTREAMS, _RESERVED_PER_TENANT)
         self.models = ModelCounts(tenant_of)
-        self._wanted = False
+        self._enabled = False
         self._apps = {OTHER: AppTotals()}
         # Maps each pair to the tenant whose quota it counts against.
         self._pairs: dict[tuple[str, str], str] = {}
@@ -55,7 +55,7 @@ class AppCounts:
 
     def read(self) -> Mapping[str, AppTotals]:
         """Return the counts by app."""
-        self._wanted = True
+        self._enabled = True
         return dict(self._apps)
 
     def read_calls(self) -> tuple[Mapping[CallLabels, int], Mapping[CallLabels, int]]:
@@ -65,20 +65,20 @@ class AppCounts:
     def add(self, counts: TrafficCounts, is_registered: Callable[[str], bool]) -> None:
         """Add the counts from one reporting interval."""
         self.models.add(counts.models, is_registered)
-        if not self._wanted:
+        if not self._enabled:
             return
         for app_id in [*self._apps]:
             if app_id != OTHER and not is_registered(app_id):
-                gone = self._apps.pop(app_id)
-                self._app_quota.remove(gone.tenant)
-                self._upstream_quota.remove(gone.tenant, len(gone.upstreams))
+                removed_app = self._apps.pop(app_id)
+                self._app_quota.remove(removed_app.tenant)
+                self._upstream_quota.remove(removed_app.tenant, len(removed_app.upstreams))
                 for pair in [pair for pair in self._pairs if pair[0] == app_id]:
                     self._pair_quota.remove(self._pairs.pop(pair))
                 for counter in (self._calls, self._units):
                     for labels in [labels for labels in counter if labels[0] == app_id]:
                         del counter[labels]
-        seen = {app_id for app_id, _ in chain(counts.hosts, counts.errors)}
-        totals = {app_id: self._totals(app_id, is_registered) for app_id in seen}
+        app_ids = {app_id for app_id, _ in chain(counts.hosts, counts.errors)}
+        totals = {app_id: self._totals(app_id, is_registered) for app_id in app_ids}
         for (app_id, host_id), host in counts.hosts.items():
             total = totals[app_id].requests
             if host_id:
@@ -92,7 +92,7 @@ class AppCounts:
                 # Skip untracked apps, because their label values are unbounded.
                 self._count_upstream(self._apps[app_id], (route, upstream), count)
         for (app_id, caller, status, _, _), numbers in counts.calls.items():
-            labels = (*self._pair(app_id, caller, is_registered), status)
+            labels = (*self._caller_labels(app_id, caller, is_registered), status)
             self._calls[labels] += numbers[0]
             self._units[labels] += numbers[1]
 
@@ -103,7 +103,7 @@ class AppCounts:
             self._upstream_quota.add(app.tenant)
         app.upstreams[labels] += count
 
-    def _pair(
+    def _caller_labels(
         self, app_id: str, caller: str, is_registered: Callable[[str], bool]
     ) -> tuple[str, str]:
         """Return the app and caller labels. Only API keys are labeled individually."""

@@ -3,12 +3,12 @@
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.api.operations import Bound
+from smartgw.base.telemetry.problem import Finding
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.api.apps import AppsApi
-from smartgw.features.apps.api.explain import Explain
+from smartgw.features.apps.api.explain import ExplainApi
 from smartgw.features.apps.api.metrics import AppMetricsApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.kinds import KINDS
@@ -18,7 +18,7 @@ from smartgw.features.apps.queries import changed_apps, is_closed_app, linked_ap
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.worker import topics
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 
 
 class AppsFeature(Feature):
@@ -49,27 +49,27 @@ class AppsFeature(Feature):
         """Returns additional `explain` steps for a hostname that no app serves."""
         context.feature(HostsFeature).is_app_closed = self._is_closed
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         context = self.context
         yield from AppsApi(context, self._before_deletion).bounds
         yield from RulesApi(
-            lambda: context.durable, context.audit, lambda: context.settings.plugins.dir
+            lambda: context.store, context.audit, lambda: context.settings.plugins.dir
         ).bounds
-        yield from Explain(context, context.api.relay, self.explain_hostname).bounds
+        yield from ExplainApi(context, context.api.relay, self.explain_hostname).bounds
         yield from AppMetricsApi(self._monitor.counts).bounds
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         # Register even an empty change, because the data plane serves no app until the first call.
         if changed_apps(changed) or not changed_zones(changed):
             self.context.data_plane.register(
                 partial(routing_update, state),
-                lambda: changed_apps(state.whole()),
+                lambda: changed_apps(state.full_diff()),
                 changed_apps(changed),
                 linked_apps(changed),
             )
         self._monitor.follow(state, changed)
 
-    async def check(self, now: float) -> Sequence[PartFault]:
+    async def check(self, now: float) -> Sequence[Finding]:
         # Protected apps fail closed when the shared state is too stale to authorize callers
         # (14.21).
         context = self.context
@@ -79,8 +79,8 @@ class AppsFeature(Feature):
         return await self._monitor.check(now)
 
     def _is_closed(self, app_id: str) -> bool:
-        durable = self.context.durable
-        return durable is not None and is_closed_app(durable.desired, app_id)
+        durable = self.context.store
+        return durable is not None and is_closed_app(durable.state, app_id)
 
     async def _before_deletion(self, app_id: str) -> None:
         for hook in (*self.deletion_checks, *self.deletion_hooks):

@@ -11,17 +11,17 @@ from typing import Final
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import secrets_in
+from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.queries import (
     DEPLOYED,
     ROUTING,
     app_of_claim,
-    apps_below,
+    apps_under_wildcards,
     deployments_of,
     get_app,
     get_rules,
     is_catalog_only,
-    locked_secrets,
+    undecryptable_secrets,
     missing_plugin,
     name_holder,
     stored_deployments,
@@ -34,7 +34,7 @@ from smartgw.features.apps.records import (
     RULES,
     RULES_CODEC,
     RULES_PART_CODEC,
-    WITH_TERMS,
+    ACCESS_POLICY_VERSION,
     App,
     RulesHead,
     RulesPart,
@@ -42,7 +42,7 @@ from smartgw.features.apps.records import (
     app_key_of_rules,
     app_of_key,
     read_app,
-    ruled_app,
+    app_of_rules_key,
     rules_key,
     rules_part_key,
     upstream_apps,
@@ -51,13 +51,13 @@ from smartgw.features.apps.records import (
     with_narrower_facts,
     write_app,
 )
-from smartgw.state.desired import Desired, Draft, Entry, StateChange, record_of
+from smartgw.state.desired import ConfigState, Draft, Entry, StateChange, record_of
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import HasFile, Kind, Staging
 from smartgw_hosts.protocol.ids import check_app_id
 
 
-def keep_internal(desired: Desired, change: StateChange) -> dict[str, App]:
+def keep_internal(desired: ConfigState, change: StateChange) -> dict[str, App]:
     """Return the records to write so that a change does not open any deployed app.
 
     An app that the change itself deletes stays deleted.
@@ -67,7 +67,7 @@ def keep_internal(desired: Desired, change: StateChange) -> dict[str, App]:
         dropped |= stored_deployments(key, desired.records.get(key)) - deployments_of(record)
     if not dropped:
         return {}
-    after, _ = desired.after(change)
+    after, _ = desired.with_change(change)
     records = {}
     for app_id in sorted(dropped):
         key = app_key(app_id)
@@ -79,7 +79,7 @@ def keep_internal(desired: Desired, change: StateChange) -> dict[str, App]:
             if key in change or key in after.records or name_holder(after, app_id) is not None:
                 continue
             app = App(app_id)
-        if app.follows_catalogs and not (app.terms and app.terms.internal):
+        if app.internal_when_deployed and not (app.access and app.access.internal):
             records[key] = app.as_internal()
     return records
 
@@ -89,32 +89,32 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
     if app_id := after.app_id if isinstance(after, App) else app_of_key(key):
         draft.mark(ROUTING, app_id)
     if isinstance(before, App) and isinstance(after, App) and before.tenant != after.tenant:
-        draft.mark_later(ROUTING, _below_wildcards_of, after.app_id)
+        draft.mark_later(ROUTING, _apps_under_wildcards_of, after.app_id)
     deployments = stored_deployments(key, new)
     for deployed in stored_deployments(key, old) ^ deployments:
         counts = draft.index(DEPLOYED)
-        had = counts.get(deployed) or 0
-        if has := had + 1 if deployed in deployments else had - 1:
-            counts.put(deployed, has)
+        old_count = counts.get(deployed) or 0
+        if new_count := old_count + 1 if deployed in deployments else old_count - 1:
+            counts.put(deployed, new_count)
         else:
             counts.drop(deployed)
-        if not had or not has:
+        if not old_count or not new_count:
             draft.mark(ROUTING, deployed)
 
 
-def _below_wildcards_of(desired: Desired, app_ids: Set[str]) -> Iterator[str]:
-    return apps_below(desired, lambda wildcard: name_holder(desired, wildcard) in app_ids)
+def _apps_under_wildcards_of(desired: ConfigState, app_ids: Set[str]) -> Iterator[str]:
+    return apps_under_wildcards(desired, lambda wildcard: name_holder(desired, wildcard) in app_ids)
 
 
 def _is_listed(app: App) -> bool:
     """Return whether to index an app: a catalog, or a tenant app that has hostnames."""
-    is_catalog = app.terms is not None and app.terms.catalog is not None
-    return is_catalog or (bool(app.hostnames) and app.belongs_to != DEFAULT_TENANT)
+    is_catalog = app.access is not None and app.access.catalog is not None
+    return is_catalog or (bool(app.hostnames) and app.effective_tenant != DEFAULT_TENANT)
 
 
-def _app_references(_: Desired, app: App) -> Iterator[str]:
-    if app.terms is not None and app.terms.catalog is not None:
-        for deployments in app.terms.catalog.models.values():
+def _app_references(_: ConfigState, app: App) -> Iterator[str]:
+    if app.access is not None and app.access.catalog is not None:
+        for deployments in app.access.catalog.models.values():
             yield from (app_key(deployment.app_id) for deployment in deployments)
 
 
@@ -123,12 +123,12 @@ def _check_reserved(app: App, reserved: Reserved) -> None:
     if label is not None and reserved.has_label(label):
         raise NameTaken(label, None)
     for name in filter(reserved.has_hostname, app.hostnames):
-        below = (zone[1:] for zone in reserved.zones if name.endswith(zone))
-        raise NameTaken(name, None, base=None if name in reserved.hostnames else next(below, None))
+        parent_zones = (zone[1:] for zone in reserved.zones if name.endswith(zone))
+        raise NameTaken(name, None, base=None if name in reserved.hostnames else next(parent_zones, None))
 
 
 def _index_rules(draft: Draft, key: str, _old: Entry | None, _new: Entry | None) -> None:
-    if (app_id := ruled_app(key)) is not None:
+    if (app_id := app_of_rules_key(key)) is not None:
         draft.mark(ROUTING, app_id)
 
 
@@ -140,17 +140,17 @@ def _index_part(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -
             draft.mark(ROUTING, part.app_id)
 
 
-def _rules_references(desired: Desired, head: RulesHead) -> Iterator[str]:
+def _rules_references(desired: ConfigState, head: RulesHead) -> Iterator[str]:
     return map(app_key, (head.app_id, *upstream_apps(get_rules(desired, head.app_id)).values()))
 
 
-def _missing_file(desired: Desired, key: str, has_file: HasFile) -> str | None:
-    app_id = ruled_app(key)
+def _missing_file(desired: ConfigState, key: str, has_file: HasFile) -> str | None:
+    app_id = app_of_rules_key(key)
     return None if app_id is None else missing_plugin(desired, app_id, has_file)
 
 
 def _rules_path(key: str) -> str | None:
-    app_id = ruled_app(key)
+    app_id = app_of_rules_key(key)
     return "plugins" if app_id == PLATFORM else app_id and f"rules/{app_id}"
 
 
@@ -161,10 +161,10 @@ KINDS: Final = (
         key=lambda app: app_key(app.app_id),
         read=read_app,
         write=write_app,
-        version=WITH_TERMS,
-        version_of=lambda app: 1 if app.terms is None else WITH_TERMS,
+        version=ACCESS_POLICY_VERSION,
+        version_of=lambda app: 1 if app.access is None else ACCESS_POLICY_VERSION,
         describe=lambda name: f"app {check_app_id(bytes.fromhex(name).decode())}",
-        tenants=lambda app: (app.belongs_to,),
+        tenants=lambda app: (app.effective_tenant,),
         references=_app_references,
         listed=_is_listed,
         index=_index_app,
@@ -198,12 +198,12 @@ KINDS: Final = (
         ),
         parent=app_key_of_rules,
         references=_rules_references,
-        listed=lambda head: bool(head.parts or secrets_in(head.content)),
+        listed=lambda head: bool(head.parts or find_secret_references(head.content)),
         index=_index_rules,
         frees_quota=lambda _: False,
         parts=lambda head: (rules_part_key(head.app_id, name) for name in head.parts),
         history="kept",
-        staging=Staging(missing_file=_missing_file, locked=locked_secrets),
+        staging=Staging(missing_file=_missing_file, locked=undecryptable_secrets),
         quota="rules_bytes",
         path=_rules_path,
     ),

@@ -10,7 +10,7 @@ from functools import cache
 from itertools import islice
 from typing import Final
 
-from smartgw.base.telemetry.problem import MAX_PROBLEMS, PartFault, Subject, SubjectKind
+from smartgw.base.telemetry.problem import MAX_PROBLEMS, Finding, Subject, SubjectKind
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.context import Context
 from smartgw.features.apps.app_counts import AppCounts
@@ -26,59 +26,59 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import APPS, App, RulesHead, upstream_apps
 from smartgw.features.apps.regressions import WATCH_SECONDS, RegressionWatch, app_change
-from smartgw.routing.access_policy import OPEN
+from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 from smartgw.state.kinds import key_of
 
-_CLOSE: Final = "smartgw apps set {} --exposure internal"
+_MAKE_INTERNAL_COMMAND: Final = "smartgw apps set {} --exposure internal"
 
 
-def find_bypasses(desired: Desired) -> list[PartFault]:
+def find_bypasses(desired: ConfigState) -> list[Finding]:
     """Return a finding for each app that lets callers bypass a catalog.
 
     Run this in a thread, because it reads all rules if any deployed app is public.
     """
-    return list(islice(_faults(desired), MAX_PROBLEMS))
+    return list(islice(_bypass_findings(desired), MAX_PROBLEMS))
 
 
-def _faults(desired: Desired) -> Iterator[PartFault]:
+def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
     catalogs: dict[str, list[App]] = {}
     for catalog in sorted(desired.listed_records(APPS, App), key=key_of):
         for app_id in sorted(deployments_of(catalog)):
             catalogs.setdefault(app_id, []).append(catalog)
     public: dict[str, App] = {}
-    for app_id, users in catalogs.items():
-        yield from _open_catalogs(app_id, users)
+    for app_id, app_catalogs in catalogs.items():
+        yield from _open_catalogs(app_id, app_catalogs)
         app = get_app(desired, app_id)
-        if app is None or app.terms is None or not app.terms.public or app.terms.catalog:
+        if app is None or app.access is None or not app.access.public or app.access.catalog:
             continue
         public[app_id] = app
-        if lack := _lack(app):
-            yield _fault(app, users, f"is public and {lack}", _CLOSE.format(app_id))
+        if weakness := _missing_protection(app):
+            yield _bypass_finding(app, app_catalogs, f"is public and {weakness}", _MAKE_INTERNAL_COMMAND.format(app_id))
     # A route reaches the hosts of an app without that app's callers and budgets.
     for head in desired.all_of(RulesHead) if public else ():
         source = get_app(desired, head.app_id)
-        if source is None or (lack := _lack(source)) is None:
+        if source is None or (weakness := _missing_protection(source)) is None:
             continue
         for app_id in upstream_apps(get_rules(desired, head.app_id)).values():
             if app_id in public and public[app_id].tenant == source.tenant:
-                how = f'has a route to "{app_id}" and {lack}'
-                yield _fault(source, catalogs[app_id], how, _CLOSE.format(app_id))
+                description = f'has a route to "{app_id}" and {weakness}'
+                yield _bypass_finding(source, catalogs[app_id], description, _MAKE_INTERNAL_COMMAND.format(app_id))
 
 
-def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[PartFault]:
+def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
     """Yield a finding for each open catalog that shares a deployment with a protected one."""
-    closed = [one for one in catalogs if not (one.terms or OPEN).anyone]
+    closed = [candidate for candidate in catalogs if not (candidate.access or OPEN_ACCESS).anyone]
     for catalog in catalogs if closed else ():
-        if _lack(catalog):
-            how = f'also deploys "{deployed}" and requires no key'
-            yield _fault(catalog, closed, how, f"smartgw apps set {catalog.app_id} --callers keys")
+        if _missing_protection(catalog):
+            description = f'also deploys "{deployed}" and requires no key'
+            yield _bypass_finding(catalog, closed, description, f"smartgw apps set {catalog.app_id} --callers keys")
 
 
-def _lack(app: App) -> str | None:
+def _missing_protection(app: App) -> str | None:
     """Describe the protection that an app lacks, or return None if it is protected or inactive."""
-    terms = app.terms or OPEN
+    terms = app.access or OPEN_ACCESS
     if terms.internal or app.state is not AppState.ACTIVE:
         return None
     if terms.anyone:
@@ -86,12 +86,12 @@ def _lack(app: App) -> str | None:
     return "has no token budgets" if terms.llm is None else None
 
 
-def _fault(app: App, catalogs: Sequence[App], how: str, fix: str) -> PartFault:
+def _bypass_finding(app: App, catalogs: Sequence[App], description: str, fix: str) -> Finding:
     # A tenant sees the problems of its apps, and must not learn the names of other tenants' apps.
-    own = next((one for one in catalogs if one.belongs_to == app.belongs_to), None)
-    catalog = "another tenant's catalog" if own is None else f'catalog "{own.app_id}"'
-    facts = {"app": app.app_id, "how": how, "catalog": catalog, "next": fix}
-    return PartFault(CATALOG_BYPASSED, facts, Subject(SubjectKind.APP, app.app_id))
+    same_tenant_catalog = next((candidate for candidate in catalogs if candidate.effective_tenant == app.effective_tenant), None)
+    catalog = "another tenant's catalog" if same_tenant_catalog is None else f'catalog "{same_tenant_catalog.app_id}"'
+    facts = {"app": app.app_id, "how": description, "catalog": catalog, "next": fix}
+    return Finding(CATALOG_BYPASSED, facts, Subject(SubjectKind.APP, app.app_id))
 
 
 class RegisteredApps:
@@ -102,34 +102,34 @@ class RegisteredApps:
 
     def get(self, app_id: str) -> App | None:
         """Return the record of an app, or None if the app is not registered."""
-        state = self._context.desired
+        state = self._context.state
         return None if state is None else get_app(state, app_id)
 
     def tenant_of(self, app_id: str) -> str:
         """Return the tenant of an app, or "" if it is unknown."""
-        state = self._context.desired
+        state = self._context.state
         return "" if state is None else app_tenant(state, app_id) or ""
 
     def ids(self) -> Iterable[str]:
-        state = self._context.desired
+        state = self._context.state
         return () if state is None else (app.app_id for app in state.all_of(App))
 
     def is_active(self, app_id: str) -> bool:
         return (app := self.get(app_id)) is not None and app.state is AppState.ACTIVE
 
     def needs_hosts(self, app_id: str) -> bool:
-        state = self._context.desired
+        state = self._context.state
         if state is None or (app := self.get(app_id)) is None:
             return False
         # Rules may send all requests elsewhere, and a catalog always does.
-        return get_rules(state, app_id) is None and not (app.terms and app.terms.catalog)
+        return get_rules(state, app_id) is None and not (app.access and app.access.catalog)
 
     def is_catalog_only(self, app_id: str) -> bool:
-        state = self._context.desired
+        state = self._context.state
         return state is not None and is_catalog_only(state, app_id)
 
     def holder(self, name: str) -> str | None:
-        state = self._context.desired
+        state = self._context.state
         return None if state is None else name_holder(state, name)
 
 
@@ -147,12 +147,12 @@ class AppMonitor:
         self._regressions = RegressionWatch(
             time.monotonic(), context.monitor.traffic.minute, apps.tenant_of
         )
-        self._applied = context.acceptance.desired
-        self._bypasses: list[PartFault] = []
+        self._applied = context.applier.active_state
+        self._bypasses: list[Finding] = []
         self._bypasses_digest = ""
         context.monitor.on_traffic.append(self._count)
 
-    def follow(self, desired: Desired, difference: StateDifference) -> None:
+    def follow(self, desired: ConfigState, difference: StateDiff) -> None:
         """Start watching the apps affected by newly applied changes for errors."""
         before = self._applied
         self._applied = desired
@@ -165,16 +165,16 @@ class AppMonitor:
                 # At startup, every record appears to be newly written, so skip old ones.
                 if stored is not None and stored.time < oldest:
                     continue
-                change = app_change(key, before, desired, revision + desired.lift)
-                if change is not None and not self._context.acceptance.holds_back(key):
-                    self._regressions.changed(change, now)
+                change = app_change(key, before, desired, revision + desired.generation_offset)
+                if change is not None and not self._context.applier.holds_back(key):
+                    self._regressions.watch_change(change, now)
 
-    async def check(self, now: float) -> list[PartFault]:
+    async def check(self, now: float) -> list[Finding]:
         """Return the current findings."""
         monitor = self._context.monitor
         authors = cache(self._context.changes.authors)
         return [
-            *monitor.traffic.faults(
+            *monitor.traffic.findings(
                 now, self._limit_of, self._is_suspended, monitor.requests.last_cause
             ),
             *self._regressions.faults(now, lambda generation: authors().get(generation, "")),
@@ -187,7 +187,7 @@ class AppMonitor:
 
     def _is_known(self, app_id: str) -> bool:
         """Return whether an app is registered. Always true if there is no shared state."""
-        return self._context.desired is None or self._apps.get(app_id) is not None
+        return self._context.state is None or self._apps.get(app_id) is not None
 
     def _is_suspended(self, app_id: str) -> bool:
         return (app := self._apps.get(app_id)) is not None and app.state is AppState.SUSPENDED
@@ -197,9 +197,9 @@ class AppMonitor:
         default = self._context.settings.rate_limits.requests
         return default if app is None or app.limit is None else app.limit
 
-    async def _search_bypasses(self) -> list[PartFault]:
+    async def _search_bypasses(self) -> list[Finding]:
         """Return the catalog bypasses, cached until the shared state changes."""
-        desired = self._context.desired
+        desired = self._context.state
         if desired is None or not desired.index(DEPLOYED):
             return []
         if desired.digest != self._bypasses_digest:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from smartgw.base.hostnames import wildcard_of
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import SECRETS, Secret, secret_key, secrets_in
+from smartgw.base.secrets import SECRETS, Secret, secret_key, find_secret_references
 from smartgw.features.apps.records import (
     APPS,
     PLATFORM,
@@ -18,16 +18,16 @@ from smartgw.features.apps.records import (
     RulesPart,
     app_key,
     app_of_key,
-    deployments_in,
-    names_in,
-    ruled_app,
+    salvage_deployments,
+    salvage_names,
+    app_of_rules_key,
     rules_key,
     rules_part_key,
 )
 from smartgw.features.apps.rules_upgrade import upgrade_rules
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
-from smartgw.state.desired import Desired, Entry, Index, Skipped, StateDifference, record_of
+from smartgw.state.desired import ConfigState, Entry, Index, Skipped, StateDiff, record_of
 from smartgw.state.kinds import HasFile, Record
 
 
@@ -51,61 +51,61 @@ _NO_APPS: Final[frozenset[str]] = frozenset()
 # ---- apps ----
 
 
-def get_app(desired: Desired, app_id: str) -> App | None:
+def get_app(desired: ConfigState, app_id: str) -> App | None:
     """Return a registered app, or None."""
     return desired.get(app_key(app_id), App)
 
 
-def app_tenant(desired: Desired, app_id: str) -> str | None:
+def app_tenant(desired: ConfigState, app_id: str) -> str | None:
     """Return the tenant of an app, or None if it is not registered."""
     app = get_app(desired, app_id)
-    return None if app is None else app.belongs_to
+    return None if app is None else app.effective_tenant
 
 
-def is_catalog_only(desired: Desired, app_id: str) -> bool:
+def is_catalog_only(desired: ConfigState, app_id: str) -> bool:
     """Return whether an app is closed because it serves a deployment (contract 13.14)."""
     if app_id not in desired.index(DEPLOYED):
         return False
     app = get_app(desired, app_id)
-    return app is None or app.follows_catalogs
+    return app is None or app.internal_when_deployed
 
 
-def is_internal_app(desired: Desired, app_id: str) -> bool:
+def is_internal_app(desired: ConfigState, app_id: str) -> bool:
     """Return whether an app is internal, by its own record or because of a catalog."""
     app = get_app(desired, app_id)
-    declared = app is not None and app.terms is not None and app.terms.internal
+    declared = app is not None and app.access is not None and app.access.internal
     return declared or is_catalog_only(desired, app_id)
 
 
-def is_closed_app(desired: Desired, app_id: str) -> bool:
+def is_closed_app(desired: ConfigState, app_id: str) -> bool:
     """Return whether an app is internal or requires a credential."""
     app = get_app(desired, app_id)
-    declared = app is not None and app.terms is not None and app.terms.closed
+    declared = app is not None and app.access is not None and app.access.closed
     return declared or is_catalog_only(desired, app_id)
 
 
-def is_tenant_suspended(desired: Desired, tenant: str) -> bool:
+def is_tenant_suspended(desired: ConfigState, tenant: str) -> bool:
     """Return whether the operator has suspended a tenant (contract 16.16)."""
     return (desired.index(TENANT_POLICIES).get(tenant) or _DEFAULT_POLICY).suspended
 
 
-def apps_named(desired: Desired, key: str) -> frozenset[str]:
+def referenced_apps(desired: ConfigState, key: str) -> frozenset[str]:
     """Return the apps that a record references as its owner, upstreams or deployments."""
     return frozenset(filter(None, map(app_of_key, desired.references(key))))
 
 
 def deployments_of(record: Record | None) -> frozenset[str]:
     """Return the apps that a catalog sends calls to, or an empty set for other records."""
-    if not isinstance(record, App) or record.terms is None or record.terms.catalog is None:
+    if not isinstance(record, App) or record.access is None or record.access.catalog is None:
         return _NO_APPS
-    models = record.terms.catalog.models.values()
-    return frozenset(one.app_id for some in models for one in some) - {record.app_id}
+    models = record.access.catalog.models.values()
+    return frozenset(deployment.app_id for deployments in models for deployment in deployments) - {record.app_id}
 
 
 def stored_deployments(key: str, entry: Entry | None) -> frozenset[str]:
     """Return the apps that a stored catalog deploys, even if the record is unreadable."""
     if isinstance(entry, Skipped) and (app_id := app_of_key(key)) is not None:
-        return deployments_in(entry.value) - {app_id}
+        return salvage_deployments(entry.value) - {app_id}
     return deployments_of(record_of(entry))
 
 
@@ -117,21 +117,21 @@ def app_of_claim(key: str) -> str:
     return bytes.fromhex(key.rpartition(".")[2]).decode()
 
 
-def name_holder(desired: Desired, name: str) -> str | None:
+def name_holder(desired: ConfigState, name: str) -> str | None:
     """Return the app that owns a label, hostname or custom domain, or None."""
     keys = desired.claimants(name)
     return app_of_claim(keys[0]) if keys else None
 
 
-def serving_app(desired: Desired, hostname: str) -> str | None:
+def serving_app(desired: ConfigState, hostname: str) -> str | None:
     """Return the app that gets the requests for a hostname or custom domain, or None."""
     keys = desired.claimants(hostname)
-    if not keys or ((app := desired.get(keys[0], App)) and _yields(desired, app, hostname)):
+    if not keys or ((app := desired.get(keys[0], App)) and _is_overridden(desired, app, hostname)):
         return name_holder(desired, wildcard_of(hostname))
     return app_of_claim(keys[0])
 
 
-def app_names(desired: Desired, app: App) -> tuple[str | None, tuple[str, ...]]:
+def app_names(desired: ConfigState, app: App) -> tuple[str | None, tuple[str, ...]]:
     """Return the label and hostnames that an app actually owns.
 
     Names that belong to another app, or that another tenant's wildcard covers, are omitted.
@@ -139,38 +139,38 @@ def app_names(desired: Desired, app: App) -> tuple[str | None, tuple[str, ...]]:
     label, holder = app.served_label, (app_key(app.app_id),)
     if label is not None and desired.claimants(label)[:1] != holder:
         label = None
-    held = (name for name in app.hostnames if desired.claimants(name)[:1] == holder)
-    return label, tuple(name for name in held if not _yields(desired, app, name))
+    owned = (name for name in app.hostnames if desired.claimants(name)[:1] == holder)
+    return label, tuple(name for name in owned if not _is_overridden(desired, app, name))
 
 
-def apps_below(desired: Desired, is_changed: Callable[[str], bool]) -> Iterator[str]:
+def apps_under_wildcards(desired: ConfigState, is_changed: Callable[[str], bool]) -> Iterator[str]:
     """Yield the apps that have a hostname under a wildcard for which `is_changed` is true."""
     for app in desired.listed_records(APPS, App):
         if any(map(is_changed, map(wildcard_of, app.hostnames))):
             yield app.app_id
 
 
-def _yields(desired: Desired, app: App, hostname: str) -> bool:
+def _is_overridden(desired: ConfigState, app: App, hostname: str) -> bool:
     """Return whether another tenant's verified wildcard overrides an unverified hostname."""
-    if app.belongs_to == DEFAULT_TENANT:
+    if app.effective_tenant == DEFAULT_TENANT:
         return False
     holder = name_holder(desired, wildcard_of(hostname))
-    return holder is not None and app_tenant(desired, holder) != app.belongs_to
+    return holder is not None and app_tenant(desired, holder) != app.effective_tenant
 
 
 # ---- rules ----
 
 
-def get_rules(desired: Desired, app_id: str) -> bytes | None:
+def get_rules(desired: ConfigState, app_id: str) -> bytes | None:
     """Return an app's rules as JSON, or None if it has no rules.
 
     Returns empty bytes if this version cannot read the rules, in which case requests must be
     rejected.
     """
-    found = desired.records.get(rules_key(app_id))
-    if found is None:
+    entry = desired.records.get(rules_key(app_id))
+    if entry is None:
         return None
-    head = record_of(found)
+    head = record_of(entry)
     if not isinstance(head, RulesHead):
         return b""
     parts = [desired.get(rules_part_key(app_id, name), RulesPart) for name in head.parts]
@@ -178,32 +178,32 @@ def get_rules(desired: Desired, app_id: str) -> bytes | None:
     return upgrade_rules(head.content + b"".join(pieces)) if len(pieces) == len(parts) else b""
 
 
-def secret_keys_of(desired: Desired, app_id: str) -> dict[str, str]:
+def secret_keys_of(desired: ConfigState, app_id: str) -> dict[str, str]:
     """Return the keys of the secrets that an app's rules reference, by secret name."""
-    names = secrets_in(get_rules(desired, app_id))
+    names = find_secret_references(get_rules(desired, app_id))
     tenant = app_tenant(desired, app_id) if names else None
     if tenant is None and app_id != PLATFORM:
         return {}
     return {name: secret_key(tenant, name) for name in names}
 
 
-def app_secrets(desired: Desired, app_id: str) -> tuple[Secret, ...]:
+def app_secrets(desired: ConfigState, app_id: str) -> tuple[Secret, ...]:
     """Return the existing secrets that an app's rules reference."""
     keys = secret_keys_of(desired, app_id).values()
     return tuple(filter(None, (desired.get(key, Secret) for key in keys)))
 
 
-def apps_using(desired: Desired, secret_keys: Set[str]) -> Iterator[str]:
+def apps_using(desired: ConfigState, secret_keys: Set[str]) -> Iterator[str]:
     """Yield the apps whose rules reference any of the given secrets."""
-    for app_id in map(ruled_app, desired.listed(RULES)):
+    for app_id in map(app_of_rules_key, desired.listed(RULES)):
         if app_id is not None and not secret_keys.isdisjoint(
             secret_keys_of(desired, app_id).values()
         ):
             yield app_id
 
 
-def locked_secrets(
-    desired: Desired, can_decrypt: Callable[[str], bool]
+def undecryptable_secrets(
+    desired: ConfigState, can_decrypt: Callable[[str], bool]
 ) -> Iterator[tuple[str, str]]:
     """Yield (secret key, rules key) for each referenced secret that cannot be decrypted."""
     secrets = desired.listed_records(SECRETS, Secret)
@@ -213,15 +213,15 @@ def locked_secrets(
             yield key, rules_key(app_id)
 
 
-def missing_plugin(desired: Desired, app_id: str, has_file: HasFile) -> str | None:
+def missing_plugin(desired: ConfigState, app_id: str, has_file: HasFile) -> str | None:
     """Return a Python plugin file that an app's rules need but this gateway lacks, or None."""
     document = get_rules(desired, app_id)
     if not document or b'"python"' not in document:
         return None
     try:
         rules = json.loads(document)
-        lists = (owner.get("plugins") or () for owner in (rules, *(rules.get("routes") or ())))
-        files = [entry["python"]["file"] for some in lists for entry in some if "python" in entry]
+        plugin_lists = (owner.get("plugins") or () for owner in (rules, *(rules.get("routes") or ())))
+        files = [entry["python"]["file"] for plugins in plugin_lists for entry in plugins if "python" in entry]
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return None  # malformed rules reject all requests anyway
     return next((str(file) for file in files if not has_file(str(file))), None)
@@ -230,7 +230,7 @@ def missing_plugin(desired: Desired, app_id: str, has_file: HasFile) -> str | No
 # ---- the routing table ----
 
 
-def changed_apps(difference: StateDifference) -> frozenset[str]:
+def changed_apps(difference: StateDiff) -> frozenset[str]:
     """Return the IDs for which `routing_update` may have changed.
 
     These are apps, domains (`table.domain_id`), and `PLATFORM` for the plugins of all apps.
@@ -238,13 +238,13 @@ def changed_apps(difference: StateDifference) -> frozenset[str]:
     return difference.of(ROUTING)
 
 
-def linked_apps(difference: StateDifference) -> list[frozenset[str]]:
+def linked_apps(difference: StateDiff) -> list[frozenset[str]]:
     """Return the groups of apps that were written atomically, and must take effect together."""
     if not difference.written or 0 in difference.written:
         apps = changed_apps(difference)
         return [apps] if len(apps) > 1 else []
     groups = (
-        frozenset(filter(None, (app_of_key(key) or ruled_app(key) for key in keys)))
+        frozenset(filter(None, (app_of_key(key) or app_of_rules_key(key) for key in keys)))
         for keys in difference.written.values()
         if len(keys) > 1
     )
@@ -252,7 +252,7 @@ def linked_apps(difference: StateDifference) -> list[frozenset[str]]:
 
 
 def routing_update(
-    desired: Desired, app_id: str
+    desired: ConfigState, app_id: str
 ) -> AppUpdate | DomainUpdate | PlatformUpdate | None:
     """Return the routing table's entry for an app or a domain, or None if it is not registered."""
     if app_id == PLATFORM:
@@ -267,11 +267,11 @@ def routing_update(
     label, hostnames = app_names(desired, app)
     rules = get_rules(desired, app_id)
     policy = _catalog_only_policy(app) if is_catalog_only(desired, app_id) else app.policy
-    granted = desired.index(TENANT_POLICIES).get(app.belongs_to) or _DEFAULT_POLICY
-    if granted.suspended:
+    tenant_policy = desired.index(TENANT_POLICIES).get(app.effective_tenant) or _DEFAULT_POLICY
+    if tenant_policy.suspended:
         policy = replace(policy, state=AppState.SUSPENDED)
-    if rules and app.belongs_to != DEFAULT_TENANT:
-        policy = replace(policy, networks=tuple(map(ip_network, granted.networks)))
+    if rules and app.effective_tenant != DEFAULT_TENANT:
+        policy = replace(policy, networks=tuple(map(ip_network, tenant_policy.networks)))
     return AppUpdate(
         app_id,
         label=None if label is None else label.encode(),
@@ -283,14 +283,14 @@ def routing_update(
     )
 
 
-def _closed_update(desired: Desired, app_id: str) -> AppUpdate | None:
+def _closed_update(desired: ConfigState, app_id: str) -> AppUpdate | None:
     """Return the update of an app that has no readable record, but must not be open to everyone.
 
     An unreadable record may restrict who can call the app (contract 14.3), and a catalog closes
     the apps that it deploys.
     """
-    if isinstance(found := desired.records.get(app_key(app_id)), Skipped):
-        label, hostnames = names_in(app_id, found.value)
+    if isinstance(entry := desired.records.get(app_key(app_id)), Skipped):
+        label, hostnames = salvage_names(app_id, entry.value)
         free = tuple(name.encode() for name in hostnames if name not in desired.claims)
         served = label.encode() if label is not None and label not in desired.claims else None
         return AppUpdate(app_id, served, free, UNREADABLE_POLICY)

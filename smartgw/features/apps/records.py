@@ -31,10 +31,10 @@ from smartgw.base.hostnames import (
 )
 from smartgw.base.reserved_names import default_label
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.control.api.models import AppId, Id, Model, Writable, judged, request_model
-from smartgw.features.apps.terms import TERMS, read_terms, write_terms
-from smartgw.features.dns.records import MOST_CONTENT, PartContent, PartName, PartNames
-from smartgw.routing.access_policy import LLM_GAP, LLM_HEAD, OPEN, AppTerms
+from smartgw.control.api.models import AppId, Id, Model, Writable, checked_by, request_model
+from smartgw.features.apps.terms import ACCESS_POLICY_FIELDS, read_access_policy, write_access_policy
+from smartgw.features.dns.records import MAX_PART_BYTES, PartContent, PartName, PartNames
+from smartgw.routing.access_policy import LLM_IDLE_TIMEOUT, LLM_RESPONSE_TIMEOUT, OPEN_ACCESS, AccessPolicy
 from smartgw.routing.policy import (
     DEFAULT_POLICY,
     AppPolicy,
@@ -48,7 +48,7 @@ from smartgw_hosts.protocol.ids import check_app_id
 from smartgw_hosts.protocol.strict_json import parse_object
 
 APPS: Final = "apps"
-WITH_TERMS: Final = 2
+ACCESS_POLICY_VERSION: Final = 2
 """Record version of an app with an access policy. Version 1 gateways must not serve such an app."""
 MAX_HOSTNAMES: Final = 1_000
 MAX_ORIGINS: Final = 100
@@ -92,7 +92,7 @@ class StickyHeader(Model):
 
 StickyName = Annotated[
     Literal["cookie", "address"] | StickyCookie | StickyHeader | None,
-    judged(read_sticky, BeforeValidator),
+    checked_by(read_sticky, BeforeValidator),
 ]
 AppStateName = Literal["active", "suspended", "retired"]
 _LabelKey = Annotated[
@@ -261,21 +261,21 @@ class App:
             ),
         ),
     ] = None
-    terms: AppTerms | None = None
+    access: AccessPolicy | None = None
 
     @property
-    def belongs_to(self) -> str:
+    def effective_tenant(self) -> str:
         """The app's tenant, or `default` if none is set (contract 16.16)."""
         return self.tenant or DEFAULT_TENANT
 
     @property
-    def follows_catalogs(self) -> bool:
+    def internal_when_deployed(self) -> bool:
         """Whether the app becomes internal when a catalog deploys it. Catalogs are exempt."""
-        return self.terms is None or not (self.terms.public or self.terms.catalog)
+        return self.access is None or not (self.access.public or self.access.catalog)
 
     def as_internal(self) -> "App":
         """Return a copy of the app with its exposure set to `internal`."""
-        return replace(self, terms=replace(self.terms or OPEN, internal=True, public=False))
+        return replace(self, access=replace(self.access or OPEN_ACCESS, internal=True, public=False))
 
     @property
     def served_label(self) -> str | None:
@@ -292,13 +292,13 @@ class App:
     def policy(self) -> AppPolicy:
         """The routing policy of the app."""
         head, gap = self.timeouts.response_headers, self.timeouts.idle
-        decided = self.origins or self.cors_passthrough or self.limit or head or gap
-        more = self.sticky is not None or self.plain_http or self.terms is not None
-        if self.state is AppState.ACTIVE and not decided and not more:
+        has_overrides = self.origins or self.cors_passthrough or self.limit or head or gap
+        has_options = self.sticky is not None or self.plain_http or self.access is not None
+        if self.state is AppState.ACTIVE and not has_overrides and not has_options:
             return DEFAULT_POLICY
         origins = frozenset(origin.encode() for origin in self.origins)
-        if self.terms is not None and self.terms.llm is not None:
-            head, gap = head or LLM_HEAD, gap or LLM_GAP
+        if self.access is not None and self.access.llm is not None:
+            head, gap = head or LLM_RESPONSE_TIMEOUT, gap or LLM_IDLE_TIMEOUT
         return AppPolicy(
             self.state,
             origins,
@@ -309,13 +309,13 @@ class App:
             self.sticky,
             self.plain_http,
             rules=None,
-            terms=self.terms,
+            access=self.access,
         )
 
 
 APP_CODEC: Final = Codec(App, exclude=("terms",))
 _STORED_CATALOG: Final = "catalogue"
-_ACCESS_FIELDS: Final = {_STORED_CATALOG if name == "catalog" else name: name for name in TERMS}
+_ACCESS_FIELDS: Final = {_STORED_CATALOG if name == "catalog" else name: name for name in ACCESS_POLICY_FIELDS}
 """The API name of each field of the access policy, by its stored name."""
 
 
@@ -362,26 +362,26 @@ def app_of_key(key: str) -> str | None:
         return None
 
 
-def names_in(app_id: str, value: bytes) -> tuple[str | None, tuple[str, ...]]:
+def salvage_names(app_id: str, value: bytes) -> tuple[str | None, tuple[str, ...]]:
     """Extract the label and hostnames, where possible, from a record that `decode` rejects."""
     try:
-        members = parse_object(value[:MAX_BYTES], MAX_VALUES)
+        fields = parse_object(value[:MAX_BYTES], MAX_VALUES)
     except ValueError:
-        members = {}
-    label, hostnames = members.get("label"), members.get("hostnames")
-    named = hostnames if isinstance(hostnames, list) else []
+        fields = {}
+    label, hostnames = fields.get("label"), fields.get("hostnames")
+    raw_hostnames = hostnames if isinstance(hostnames, list) else []
     return (
         label if isinstance(label, str) and is_label(label) else default_label(app_id),
-        tuple(name for name in named if isinstance(name, str) and is_hostname(name)),
+        tuple(name for name in raw_hostnames if isinstance(name, str) and is_hostname(name)),
     )
 
 
-def deployments_in(value: bytes) -> frozenset[str]:
+def salvage_deployments(value: bytes) -> frozenset[str]:
     """Extract the deployed apps, where possible, from a catalog that `decode` rejects."""
     try:
         record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
         models = record[_STORED_CATALOG]["models"].values()
-        return frozenset(check_app_id(one["app"]) for some in models for one in some)
+        return frozenset(check_app_id(deployment["app"]) for deployments in models for deployment in deployments)
     except (AttributeError, KeyError, TypeError, ValueError):
         return frozenset()
 
@@ -389,17 +389,17 @@ def deployments_in(value: bytes) -> frozenset[str]:
 def read_app(stored: Mapping[str, object]) -> App:
     """Parse a stored app. Raises ValueError."""
     fields = dict(stored)
-    terms = read_terms(
+    access = read_access_policy(
         {name: fields.pop(key) for key, name in _ACCESS_FIELDS.items() if key in fields}
     )
-    return APP_CODEC.load(fields, terms=terms)
+    return APP_CODEC.load(fields, terms=access)
 
 
 def app_fields(app: App, *, by_alias: bool = False) -> dict[str, Any]:
     """Return an app as JSON values, without optional fields that have their default value."""
     fields = APP_CODEC.dump(app, by_alias=by_alias)
-    if app.terms is not None:
-        fields |= write_terms(app.terms)
+    if app.access is not None:
+        fields |= write_access_policy(app.access)
         if fields["exposure"] == "auto":
             del fields["exposure"]  # Earlier versions cannot read this value.
     return fields
@@ -408,7 +408,7 @@ def app_fields(app: App, *, by_alias: bool = False) -> dict[str, Any]:
 def write_app(app: App) -> dict[str, Any]:
     """Return the stored fields of an app."""
     stored = app_fields(app, by_alias=True)
-    if app.terms is not None:
+    if app.access is not None:
         stored[_STORED_CATALOG] = stored.pop("catalog")
     return stored
 
@@ -449,12 +449,12 @@ class RulesPart:
 
 def rules_key(app_id: str) -> str:
     """Return the record key of an app's rules."""
-    return f"{RULES}.{_coded(app_id)}"
+    return f"{RULES}.{_encode_app_id(app_id)}"
 
 
 def rules_part_key(app_id: str, name: str) -> str:
     """Return the record key of one part of an app's rules."""
-    return f"{RULE_PARTS}.{_coded(app_id)}.{name}"
+    return f"{RULE_PARTS}.{_encode_app_id(app_id)}.{name}"
 
 
 def app_key_of_rules(key: str) -> str:
@@ -462,7 +462,7 @@ def app_key_of_rules(key: str) -> str:
     return f"{APPS}.{key.partition('.')[2].partition('.')[0]}"
 
 
-def ruled_app(key: str) -> str | None:
+def app_of_rules_key(key: str) -> str | None:
     """Return the app ID for a rules key, or None for any other key."""
     kind, _, rest = key.partition(".")
     if kind != RULES:
@@ -473,16 +473,16 @@ def ruled_app(key: str) -> str | None:
         return None
 
 
-def cut(document: bytes) -> list[bytes]:
+def split_rules(document: bytes) -> list[bytes]:
     """Split a rules document into chunks that each fit in one record."""
-    return [document[at : at + MOST_CONTENT] for at in range(0, len(document), MOST_CONTENT)]
+    return [document[offset : offset + MAX_PART_BYTES] for offset in range(0, len(document), MAX_PART_BYTES)]
 
 
 RULES_CODEC: Final = Codec(RulesHead)
 RULES_PART_CODEC: Final = Codec(RulesPart, first=("app_id", "content"))
 
 
-def _coded(app_id: str) -> str:
+def _encode_app_id(app_id: str) -> str:
     return app_id.encode().hex() or PLATFORM_KEY
 
 
@@ -492,12 +492,12 @@ def upstream_apps(document: bytes | None) -> dict[str, str]:
         return {}
     try:
         upstreams = json.loads(document)["upstreams"].items()
-        return {name: str(one["app"]) for name, one in upstreams if one.get("app")}
+        return {name: str(upstream["app"]) for name, upstream in upstreams if upstream.get("app")}
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return {}
 
 
-_CALLERS: Final = ("anyone", "keys", "sessions", "issuers")
+_CALLER_FIELDS: Final = ("anyone", "keys", "sessions", "issuers")
 
 
 def is_fact(key: str) -> bool:
@@ -514,17 +514,17 @@ def with_facts(old: Record | None, new: Record | None) -> Record | None:
     if not isinstance(new, App):
         return old
     before = old if isinstance(old, App) else App(new.app_id, tenant=new.tenant)
-    wanted = new.terms or OPEN
-    terms = replace(
-        before.terms or OPEN,
-        anyone=wanted.anyone,
-        keys=wanted.keys,
-        sessions=wanted.sessions,
-        issuers=wanted.issuers,
-        internal=wanted.internal,
-        public=wanted.public,
+    new_access = new.access or OPEN_ACCESS
+    access = replace(
+        before.access or OPEN_ACCESS,
+        anyone=new_access.anyone,
+        keys=new_access.keys,
+        sessions=new_access.sessions,
+        issuers=new_access.issuers,
+        internal=new_access.internal,
+        public=new_access.public,
     )
-    after = replace(before, state=new.state, terms=None if terms == OPEN else terms)
+    after = replace(before, state=new.state, access=None if access == OPEN_ACCESS else access)
     return old if after == before else after
 
 
@@ -536,28 +536,28 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
     """
     if not isinstance(old, App) or not isinstance(new, App):
         return with_facts(old, new)
-    had, has = old.terms or OPEN, new.terms or OPEN
-    common = AppTerms(
+    old_access, new_access = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
+    common = AccessPolicy(
         anyone=False,
-        keys=had.keys and has.keys,
-        sessions=had.sessions and has.sessions,
-        issuers=tuple(rule for rule in had.issuers if rule in has.issuers),
+        keys=old_access.keys and new_access.keys,
+        sessions=old_access.sessions and new_access.sessions,
+        issuers=tuple(rule for rule in old_access.issuers if rule in new_access.issuers),
     )
-    if had.anyone:
-        common = has
-    elif has.anyone or not common.asks:
-        common = had
-    terms = replace(common, internal=had.internal or has.internal, public=had.public and has.public)
+    if old_access.anyone:
+        common = new_access
+    elif new_access.anyone or not common.checks_credentials:
+        common = old_access
+    access = replace(common, internal=old_access.internal or new_access.internal, public=old_access.public and new_access.public)
     state = old.state if new.state is AppState.ACTIVE else new.state
-    return with_facts(old, App(new.app_id, state=state, terms=terms))
+    return with_facts(old, App(new.app_id, state=state, access=access))
 
 
 def with_later_facts(old: App, before: App, after: App) -> Record | None:
     """Return `old` with the immediate settings that changed between `before` and `after`."""
     state = old.state if after.state is before.state else after.state
-    had, has, kept = before.terms or OPEN, after.terms or OPEN, old.terms or OPEN
-    same_callers = all(getattr(had, name) == getattr(has, name) for name in _CALLERS)
-    exposure = kept if (had.internal, had.public) == (has.internal, has.public) else has
-    callers = kept if same_callers else has
-    terms = replace(callers, internal=exposure.internal, public=exposure.public)
-    return with_facts(old, App(old.app_id, state=state, terms=terms))
+    old_access, new_access, current_access = before.access or OPEN_ACCESS, after.access or OPEN_ACCESS, old.access or OPEN_ACCESS
+    same_callers = all(getattr(old_access, name) == getattr(new_access, name) for name in _CALLER_FIELDS)
+    exposure = current_access if (old_access.internal, old_access.public) == (new_access.internal, new_access.public) else new_access
+    callers = current_access if same_callers else new_access
+    access = replace(callers, internal=exposure.internal, public=exposure.public)
+    return with_facts(old, App(old.app_id, state=state, access=access))

@@ -10,18 +10,18 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.base.table_quota import TableQuota
-from smartgw.base.telemetry.failed_requests import WrongRequest
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.base.telemetry.failed_requests import FailedRequest
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, section_bit
-from smartgw.control.health.traffic import LEAST, STEP, STEPS, AppMinute
+from smartgw.control.health.traffic import MIN_REQUESTS, STEP_SECONDS, STEPS, AppMinute
 from smartgw.features.apps.problems import CHANGE_FAILING
 from smartgw.features.apps.queries import get_app, get_rules
-from smartgw.features.apps.records import PLATFORM, App, app_of_key, ruled_app
-from smartgw.routing.access_policy import AppTerms
+from smartgw.features.apps.records import PLATFORM, App, app_of_key, app_of_rules_key
+from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.model_catalog import Catalog
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 
 MIN_ERRORS: Final = 10
 MIN_SHARE: Final = 0.1
@@ -76,7 +76,7 @@ class _Counts:
 
 
 @dataclass(slots=True)
-class _Suspect:
+class _WatchedChange:
     """A recent change of an app, and the app's requests since then.
 
     Attributes:
@@ -98,13 +98,13 @@ class _Suspect:
 
     def step(self, now: float) -> _Counts:
         """Return the counters for the current time slot."""
-        if not self.steps or now >= self.steps[-1].start + STEP:
+        if not self.steps or now >= self.steps[-1].start + STEP_SECONDS:
             self.steps.append(_Counts(now))
         return self.steps[-1]
 
     def minute(self, now: float) -> _Counts:
         """Return the totals for the last minute, and discard older counts."""
-        while self.steps and now >= self.steps[0].start + STEP * STEPS:
+        while self.steps and now >= self.steps[0].start + STEP_SECONDS * STEPS:
             self.steps.popleft()
         total = _Counts()
         for step in self.steps:
@@ -115,22 +115,22 @@ class _Suspect:
                 total.paths.update(step.paths)
         return total
 
-    def broken(self, counts: _Counts) -> Counter[str]:
+    def failures_caused(self, counts: _Counts) -> Counter[str]:
         """Return the number of requests that failed because of the change, by reason."""
         # An app that is down needs no earlier traffic as evidence, unless the paths vary like a
         # scanner's.
         repeated = 3 * max(counts.paths.values(), default=0) >= counts.paths.total() > 0
-        found: Counter[str] = Counter()
+        failures: Counter[str] = Counter()
         for reason, errors in counts.errors.items():
             share = errors / max(counts.requests, errors, 1)
-            usual = self.baseline.errors[reason] / max(self.baseline.requests, 1)
+            baseline_share = self.baseline.errors[reason] / max(self.baseline.requests, 1)
             regressed = counts.regressed[reason]
             if reason in ROUTING_ERRORS and repeated and share >= OUTAGE_SHARE:
                 regressed = errors
             # Doubling the usual share, or closing half of its gap to 100%, is more than noise.
-            if share >= min(2 * usual, (1 + usual) / 2):
-                found[reason] = min(regressed, round((share - usual) * counts.requests))
-        return +found
+            if share >= min(2 * baseline_share, (1 + baseline_share) / 2):
+                failures[reason] = min(regressed, round((share - baseline_share) * counts.requests))
+        return +failures
 
 
 class RegressionWatch:
@@ -146,13 +146,13 @@ class RegressionWatch:
     ) -> None:
         self._minute_of = minute_of
         self._tenant_of = tenant_of
-        self._suspects: dict[str, _Suspect] = {}
+        self._suspects: dict[str, _WatchedChange] = {}
         self._quota = TableQuota(MAX_KEYS)
         self._sections: dict[str, int] = {}
         self._older_sections: dict[str, int] = {}
         self._rotate_at = now + SECTION_SECONDS
 
-    def changed(self, change: AppChange, now: float) -> None:
+    def watch_change(self, change: AppChange, now: float) -> None:
         """Start watching the apps that a change affects."""
         if change.app_id is not None:
             self._watch(change.app_id, change, now)
@@ -173,7 +173,7 @@ class RegressionWatch:
         for (app_id, _), host in traffic.hosts.items():
             if (suspect := self._suspects.get(app_id)) is not None:
                 suspect.step(now).requests += host.requests
-        for (app_id, reason), samples in self._samples(traffic.wrong, base_domains).items():
+        for (app_id, reason), samples in self._samples(traffic.failed_requests, base_domains).items():
             suspect = self._suspects[app_id]
             errors = traffic.errors.get((app_id, reason), 0)
             step = suspect.step(now)
@@ -185,8 +185,8 @@ class RegressionWatch:
             recent = [sample for sample in samples if sample.started >= suspect.since]
             served = suspect.sections | self._sections.get(app_id, 0)
             regressed = sum(
-                bool(served & section_bit(one.method.encode("latin-1"), one.path.encode("latin-1")))
-                for one in recent
+                bool(served & section_bit(sample.method.encode("latin-1"), sample.path.encode("latin-1")))
+                for sample in recent
             )
             step.errors[reason] += errors * len(recent) // len(samples)
             step.regressed[reason] += errors * regressed // len(samples)
@@ -194,7 +194,7 @@ class RegressionWatch:
                 for sample in recent[: max(0, _MAX_PATHS - step.paths.total())]:
                     step.paths[sample.path] += 1
 
-    def faults(self, now: float, author_of: Callable[[int], str]) -> Iterator[PartFault]:
+    def faults(self, now: float, author_of: Callable[[int], str]) -> Iterator[Finding]:
         """Yield a finding for each app that a change broke, and stop watching harmless changes.
 
         Args:
@@ -202,16 +202,16 @@ class RegressionWatch:
         """
         for app_id, suspect in [*self._suspects.items()]:
             counts = suspect.minute(now)
-            broken = suspect.broken(counts)
+            broken = suspect.failures_caused(counts)
             age = now - suspect.since
             share = MIN_SHARE if age < WATCH_SECONDS else OUTAGE_SHARE
-            enough = counts.requests >= LEAST
-            if enough and broken.total() >= max(MIN_ERRORS, share * counts.requests):
+            has_enough_requests = counts.requests >= MIN_REQUESTS
+            if has_enough_requests and broken.total() >= max(MIN_ERRORS, share * counts.requests):
                 suspect.failed_at = now
-                yield _fault(app_id, suspect, counts, broken, author_of(suspect.change.generation))
+                yield _regression_finding(app_id, suspect, counts, broken, author_of(suspect.change.generation))
                 continue
-            quiet = now - max(suspect.since, suspect.failed_at or suspect.since)
-            if quiet >= (ONSET_SECONDS if enough else WATCH_SECONDS):
+            quiet_seconds = now - max(suspect.since, suspect.failed_at or suspect.since)
+            if quiet_seconds >= (ONSET_SECONDS if has_enough_requests else WATCH_SECONDS):
                 del self._suspects[app_id]
                 self._quota.remove(suspect.tenant)
 
@@ -224,11 +224,11 @@ class RegressionWatch:
                 self._quota.add(tenant)
                 minute = self._minute_of(app_id)
                 baseline = _Counts(requests=minute.total().requests, errors=Counter(minute.errors))
-                self._suspects[app_id] = _Suspect(change, tenant, baseline, sections, since=now)
+                self._suspects[app_id] = _WatchedChange(change, tenant, baseline, sections, since=now)
             return
         earlier = suspect.change
         counts = suspect.minute(now)
-        failing = suspect.broken(counts).total() >= max(1, MIN_SHARE * counts.requests)
+        failing = suspect.failures_caused(counts).total() >= max(1, MIN_SHARE * counts.requests)
         if failing or earlier.generation == change.generation:
             # The earlier change remains the cause, unless this one ends the errors.
             reasons = earlier.reasons | change.reasons
@@ -239,22 +239,22 @@ class RegressionWatch:
         else:
             suspect.change = change
             suspect.later = ()
-            if counts.requests >= LEAST:
+            if counts.requests >= MIN_REQUESTS:
                 suspect.baseline = counts
         suspect.sections |= sections
         suspect.since = now
         suspect.steps.clear()
 
     def _samples(
-        self, requests: Sequence[WrongRequest], base_domains: Sequence[str]
-    ) -> dict[tuple[str, str], list[WrongRequest]]:
+        self, requests: Sequence[FailedRequest], base_domains: Sequence[str]
+    ) -> dict[tuple[str, str], list[FailedRequest]]:
         """Group the failures that a watched change may have caused, by app and reason."""
         former_names = {
             name: app_id
             for app_id, suspect in self._suspects.items()
             for name in suspect.change.names
         }
-        samples: dict[tuple[str, str], list[WrongRequest]] = {}
+        samples: dict[tuple[str, str], list[FailedRequest]] = {}
         for request in requests:
             app_id = request.app_id
             if request.kind == Reason.UNKNOWN_HOST:
@@ -268,12 +268,12 @@ class RegressionWatch:
         return samples
 
 
-def _fault(
-    app_id: str, suspect: _Suspect, counts: _Counts, broken: Counter[str], author: str
-) -> PartFault:
+def _regression_finding(
+    app_id: str, suspect: _WatchedChange, counts: _Counts, broken: Counter[str], author: str
+) -> Finding:
     change = suspect.change
     reason = Reason(broken.most_common(1)[0][0])
-    failed = sum(counts.errors[one] for one in broken)
+    failed = sum(counts.errors[error_reason] for error_reason in broken)
     later = ", ".join(map(str, suspect.later))
     facts = {
         "app": app_id,
@@ -281,7 +281,7 @@ def _fault(
         "author": f" by {author}" if author else "",
         "failed": failed,
         "requests": counts.requests,
-        "status": ANSWERS[reason].status,
+        "status": ERROR_SPECS[reason].status,
         "reason": reason.value,
         "later": f"The app was changed again in generation {later}, which may have to be rolled "
         "back first. "
@@ -289,11 +289,11 @@ def _fault(
         else "",
     }
     subject = Subject(SubjectKind.APP, app_id)
-    return PartFault(CHANGE_FAILING, facts, subject, requests=failed)
+    return Finding(CHANGE_FAILING, facts, subject, requests=failed)
 
 
 _TIMEOUTS: Final = frozenset((Reason.UPSTREAM_TIMEOUT, Reason.UPSTREAM_UNRESPONSIVE))
-_BY_TERMS: Final = frozenset(
+_ACCESS_POLICY_ERRORS: Final = frozenset(
     (
         Reason.UNAUTHORIZED,
         Reason.NOT_ALLOWED,
@@ -308,7 +308,7 @@ _BY_TERMS: Final = frozenset(
         Reason.RATE_LIMITED,
     )
 )
-_BY_RULES: Final = frozenset(
+_RULES_ERRORS: Final = frozenset(
     (
         *ROUTING_ERRORS,
         *_TIMEOUTS,
@@ -329,11 +329,11 @@ _BY_RULES: Final = frozenset(
 )
 
 
-def app_change(key: str, before: Desired, after: Desired, generation: int) -> AppChange | None:
+def app_change(key: str, before: ConfigState, after: ConfigState, generation: int) -> AppChange | None:
     """Describe the write of a record, or return None if that write cannot make requests fail."""
     reasons: set[str] = set()
-    if (app_id := ruled_app(key)) is not None:
-        reasons.update(_BY_RULES)
+    if (app_id := app_of_rules_key(key)) is not None:
+        reasons.update(_RULES_ERRORS)
         if b'"rate_limit"' in (get_rules(after, app_id) or b""):
             reasons.add(Reason.RATE_LIMITED)
         return AppChange(None if app_id == PLATFORM else app_id, generation, frozenset(reasons))
@@ -344,8 +344,8 @@ def app_change(key: str, before: Desired, after: Desired, generation: int) -> Ap
     if new is None or not set(old.claims) <= set(new.claims):
         reasons.add(Reason.UNKNOWN_HOST)
     new = new or App(app_id)
-    if _may_reject_more(old.terms, new.terms):
-        reasons.update(_BY_TERMS)
+    if _may_reject_more(old.access, new.access):
+        reasons.update(_ACCESS_POLICY_ERRORS)
     if new.limit != old.limit:
         reasons.add(Reason.RATE_LIMITED)
     if new.timeouts != old.timeouts:
@@ -356,7 +356,7 @@ def app_change(key: str, before: Desired, after: Desired, generation: int) -> Ap
     return AppChange(app_id, generation, frozenset(reasons), names)
 
 
-def _may_reject_more(old: AppTerms | None, new: AppTerms | None) -> bool:
+def _may_reject_more(old: AccessPolicy | None, new: AccessPolicy | None) -> bool:
     """Return whether new access settings can reject a request that the old ones accepted."""
     if old is None or new is None:
         return old != new
@@ -376,6 +376,6 @@ def _affects_existing_models(old: Catalog, new: Catalog) -> bool:
         return True
     return any(
         model not in new.models
-        or [one.llm for one in deployments] != [one.llm for one in new.models[model]]
+        or [deployment.llm for deployment in deployments] != [deployment.llm for deployment in new.models[model]]
         for model, deployments in old.models.items()
     )

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from smartgw.base.errors import Reason
-from smartgw.routing.rules.document import Criterion, RouteMatch, fits
-from smartgw.routing.rules.index import Row, hosts_above
+from smartgw.routing.rules.document import Criterion, RouteMatch, glob_matches
+from smartgw.routing.rules.index import Row, hostname_keys
 from smartgw.routing.rules.paths import PathPattern, segments_of
-from smartgw.routing.rules.table import Missing, RouteTable
+from smartgw.routing.rules.table import RouteMiss, RouteTable
 
 _AGENT: Final = b"user-agent"
-_ROUTELESS: Final = frozenset(
+_NO_ROUTE_REASONS: Final = frozenset(
     (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED, Reason.AMBIGUOUS_PATH)
 )
 
@@ -22,7 +22,7 @@ def past_outcome(line: Mapping[str, Any]) -> str | None:
 
     Returns None for a request that was rejected before routing.
     """
-    if line["route"] is not None or line["reason"] is None or line["reason"] in _ROUTELESS:
+    if line["route"] is not None or line["reason"] is None or line["reason"] in _NO_ROUTE_REASONS:
         return str(line["route"] or line["reason"] or "")
     return None
 
@@ -37,61 +37,61 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
     agent = None if line["user_agent"] is None else line["user_agent"].encode("latin-1", "replace")
     method, hostname = line["method"].encode("latin-1"), line["hostname"].encode("latin-1")
     target = line["uri"].encode("latin-1")
-    found = table.find(
+    result = table.find(
         method, hostname, b"", target, [] if agent is None else [b"User-Agent: " + agent]
     )
-    if isinstance(found, Missing) and found.reason in (Reason.AMBIGUOUS_PATH, Reason.BAD_REQUEST):
-        return [found.reason.value]
-    path, mark, _ = target.partition(b"?")
+    if isinstance(result, RouteMiss) and result.reason in (Reason.AMBIGUOUS_PATH, Reason.BAD_REQUEST):
+        return [result.reason.value]
+    path, separator, _ = target.partition(b"?")
     rows = [
         row
-        for ends in table.index.ends(segments_of(path))[0]
-        for host in dict.fromkeys(hosts_above(hostname))
+        for ends in table.index.find_rows(segments_of(path))[0]
+        for host in dict.fromkeys(hostname_keys(hostname))
         for row in ends.get(host, ())
     ]
-    plain = found.reason.value if isinstance(found, Missing) else found.route.name
-    unsure = [row for row in rows if _depends(row, has_query=bool(mark))]
-    if not unsure:
-        return [plain]
-    may: dict[str, None] = {}
-    for row in sorted(rows, key=lambda row: row.place):
+    default_outcome = result.reason.value if isinstance(result, RouteMiss) else result.route.name
+    uncertain = [row for row in rows if _needs_unlogged_data(row, has_query=bool(separator))]
+    if not uncertain:
+        return [default_outcome]
+    candidates: dict[str, None] = {}
+    for row in sorted(rows, key=lambda row: row.position):
         if row.match.methods and method not in row.match.methods:
             continue
-        if row in unsure:
-            may[row.route.name] = None
-        elif _fits(row, agent):
-            may[row.route.name] = None
+        if row in uncertain:
+            candidates[row.route.name] = None
+        elif _matches_agent(row, agent):
+            candidates[row.route.name] = None
             break
     else:
-        may[Reason.NO_ROUTE.value] = None
-    return [*(name for name in may if name != plain), plain]
+        candidates[Reason.NO_ROUTE.value] = None
+    return [*(name for name in candidates if name != default_outcome), default_outcome]
 
 
-def _depends(row: Row, *, has_query: bool) -> bool:
+def _needs_unlogged_data(row: Row, *, has_query: bool) -> bool:
     """Return whether a match condition depends on data that the access log omits."""
     match = row.match
-    unknown = [one for one in match.headers if one.name != _AGENT]
+    unknown = [criterion for criterion in match.headers if criterion.name != _AGENT]
     return bool(unknown or match.cookies or match.clients or row.sni or (match.query and has_query))
 
 
-def _fits(row: Row, agent: bytes | None) -> bool:
+def _matches_agent(row: Row, agent: bytes | None) -> bool:
     """Return whether a request with this User-Agent and no query string matches."""
-    if any(one.value is not None for one in row.match.query):
+    if any(criterion.value is not None for criterion in row.match.query):
         return False
-    for one in row.match.headers:
-        if one.value is None or agent is None:
-            if one.value is not None or agent is not None:
+    for criterion in row.match.headers:
+        if criterion.value is None or agent is None:
+            if criterion.value is not None or agent is not None:
                 return False
-        elif not fits(one.value, agent):
+        elif not glob_matches(criterion.value, agent):
             return False
     return True
 
 
-MAX_LOOKS: Final = 100_000
+MAX_COMPARISONS: Final = 100_000
 """Work limit for finding shadowed routes. Routes beyond the limit are not reported."""
-_FOREIGN: Final = re.compile(rb":[A-Za-z_][A-Za-z0-9_]*\Z|<.+>\Z", re.DOTALL)
+_FOREIGN_VARIABLE: Final = re.compile(rb":[A-Za-z_][A-Za-z0-9_]*\Z|<.+>\Z", re.DOTALL)
 """Matches a path segment that uses another router's variable syntax."""
-_ALL: Final = RouteMatch(PathPattern())
+_MATCH_ALL: Final = RouteMatch(PathPattern())
 """The catch-all match: a route without `match`, or with the prefix `/`."""
 
 
@@ -109,100 +109,100 @@ class RouteAdvice:
     hidden_by: str | None = None
 
 
-def advice_on(table: RouteTable) -> Iterator[RouteAdvice]:
+def route_warnings(table: RouteTable) -> Iterator[RouteAdvice]:
     """Yield warnings about unreachable routes, suspicious paths and a missing catch-all."""
-    for route, other in hidden_routes(table).items():
+    for route, other in shadowed_routes(table).items():
         message = (
             f"route {route} is unreachable: it is shadowed by the higher-priority route {other}"
         )
         yield RouteAdvice(route, message, other)
-    for each in table.rules.routes:
-        segments = [segment for match in each.matches for segment in match.path.segments]
-        found = next(filter(_FOREIGN.match, segments), None)
-        if found is not None:
-            text = found.decode(errors="replace")
+    for rule in table.rules.routes:
+        segments = [segment for match in rule.matches for segment in match.path.segments]
+        variable = next(filter(_FOREIGN_VARIABLE.match, segments), None)
+        if variable is not None:
+            text = variable.decode(errors="replace")
             yield RouteAdvice(
-                each.name,
+                rule.name,
                 (
-                    f"{text} in a path of route {each.name} is matched literally; for a variable, "
+                    f"{text} in a path of route {rule.name} is matched literally; for a variable, "
                     f"use {{name}}"
                 ),
             )
-    lists = [(each.name, each.plugins) for each in table.rules.routes]
-    for name, plugins in ((None, table.rules.plugins), *lists):
+    plugin_lists = [(rule.name, rule.plugins) for rule in table.rules.routes]
+    for name, plugins in ((None, table.rules.plugins), *plugin_lists):
         yield from (RouteAdvice(name, plugin.advice) for plugin in plugins if plugin.advice)
-    if table.rows and all(row.match != _ALL for row in table.rows):
+    if table.rows and all(row.match != _MATCH_ALL for row in table.rows):
         message = (
             "requests that match no route get 404; to handle them, add a final route without match"
         )
         yield RouteAdvice(None, message)
 
 
-def hidden_routes(table: RouteTable) -> dict[str, str]:
+def shadowed_routes(table: RouteTable) -> dict[str, str]:
     """Map each unreachable route to a route that shadows it."""
     rows: dict[str, list[Row]] = {}
     for row in table.rows:
         rows.setdefault(row.route.name, []).append(row)
     highest = max((row.route.priority for row in table.rows), default=0)
-    found: dict[str, str] = {}
-    left = MAX_LOOKS
-    for name, own in rows.items():
-        hiding: dict[str, None] | None = None
-        if own[0].route.priority == highest:
+    shadowed: dict[str, str] = {}
+    budget = MAX_COMPARISONS
+    for name, route_rows in rows.items():
+        shadowing: dict[str, None] | None = None
+        if route_rows[0].route.priority == highest:
             continue
-        for row in own:
-            before, left = _hiding(table, row, left)
-            hiding = {other: None for other in hiding if other in before} if hiding else before
-            if not hiding:
+        for row in route_rows:
+            before, budget = _shadowing_routes(table, row, budget)
+            shadowing = {other: None for other in shadowing if other in before} if shadowing else before
+            if not shadowing:
                 break
-        if hiding:
-            found[name] = next(iter(hiding))
-    return found
+        if shadowing:
+            shadowed[name] = next(iter(shadowing))
+    return shadowed
 
 
-def _hiding(table: RouteTable, row: Row, left: int) -> tuple[dict[str, None], int]:
+def _shadowing_routes(table: RouteTable, row: Row, budget: int) -> tuple[dict[str, None], int]:
     """Return the higher-priority routes that shadow a row, and the remaining work budget."""
-    found: dict[str, None] = {}
+    routes: dict[str, None] = {}
     path = row.match.path
-    if not left:
-        return found, 0
-    (fitting, steps), hosts = table.index.ends(path.segments), hosts_above(row.host)
-    left = max(0, left - steps - len(fitting) * len(hosts))
-    for ends in fitting:
+    if not budget:
+        return routes, 0
+    (matching, steps), hosts = table.index.find_rows(path.segments), hostname_keys(row.host)
+    budget = max(0, budget - steps - len(matching) * len(hosts))
+    for ends in matching:
         for host in hosts:
             for other in ends.get(host, ()):
-                if other.route.priority <= row.route.priority or not left:
+                if other.route.priority <= row.route.priority or not budget:
                     break
-                left -= 1
-                if (path.whole or not other.match.path.whole) and _covers(other, row):
-                    found[other.route.name] = None
-    return found, left
+                budget -= 1
+                if (path.exact or not other.match.path.exact) and _covers(other, row):
+                    routes[other.route.name] = None
+    return routes, budget
 
 
 def _covers(other: Row, row: Row) -> bool:
     """Return whether `other` matches every request that `row` does, ignoring path and host."""
-    wide, match = other.match, row.match
-    if wide.methods and not (match.methods and match.methods <= wide.methods):
+    broader, match = other.match, row.match
+    if broader.methods and not (match.methods and match.methods <= broader.methods):
         return False
-    if wide.clients and not (match.clients and set(match.clients) <= set(wide.clients)):
+    if broader.clients and not (match.clients and set(match.clients) <= set(broader.clients)):
         return False
-    if other.sni not in hosts_above(row.sni):
+    if other.sni not in hostname_keys(row.sni):
         return False
     return (
-        _follows(wide.headers, match.headers)
-        and _follows(wide.cookies, match.cookies)
-        and _follows(wide.query, match.query)
+        _implies_all(broader.headers, match.headers)
+        and _implies_all(broader.cookies, match.cookies)
+        and _implies_all(broader.query, match.query)
     )
 
 
-def _follows(criteria: Sequence[Criterion], given: Sequence[Criterion]) -> bool:
+def _implies_all(criteria: Sequence[Criterion], premises: Sequence[Criterion]) -> bool:
     """Return whether a request that satisfies `premises` always satisfies `criteria`."""
-    return all(any(_implies(one, wanted) for one in given) for wanted in criteria)
+    return all(any(_implies(criterion, required) for criterion in premises) for required in criteria)
 
 
-def _implies(one: Criterion, wanted: Criterion) -> bool:
-    if one.name != wanted.name or one.value == wanted.value:
-        return one.name == wanted.name
-    if one.value is None or wanted.value is None:
+def _implies(criterion: Criterion, required: Criterion) -> bool:
+    if criterion.name != required.name or criterion.value == required.value:
+        return criterion.name == required.name
+    if criterion.value is None or required.value is None:
         return False
-    return len(one.value) == 1 and fits(wanted.value, one.value[0])
+    return len(criterion.value) == 1 and glob_matches(required.value, criterion.value[0])

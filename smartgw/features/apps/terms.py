@@ -16,16 +16,16 @@ from smartgw.base.codec import validate
 from smartgw.control.api.models import Id, Model
 from smartgw.routing.access_policy import (
     CALLER_KINDS,
-    CAPS,
-    LLM_BODY,
+    OUTPUT_TOKEN_RANGE,
+    LLM_MAX_BODY_BYTES,
     LLM_BUDGETS,
     MAX_TEXT,
-    OPEN,
+    OPEN_ACCESS,
     THOUSANDTHS,
     AppProtocol,
-    AppTerms,
+    AccessPolicy,
     IssuerRule,
-    LlmTerms,
+    LlmPolicy,
     TokenWeights,
     UnitBudgets,
     check_printable,
@@ -48,7 +48,7 @@ Units = Annotated[int, Field(ge=1, le=1_000_000_000)]
 _Name = Annotated[str, Field(min_length=1, max_length=MAX_TEXT)]
 _Number = Annotated[float, Field(ge=0, le=_MAX_NUMBER)]
 _Price = Annotated[float, Field(ge=0, le=_MAX_PRICE)]
-_Tokens = Annotated[int, Field(ge=CAPS[0], le=CAPS[-1])]
+_Tokens = Annotated[int, Field(ge=OUTPUT_TOKEN_RANGE[0], le=OUTPUT_TOKEN_RANGE[-1])]
 _CapField = Literal["max_tokens", "max_completion_tokens"]
 
 
@@ -66,7 +66,7 @@ class IssuerSubject(Model):
     subject: _Name = Field(examples=["alice"])
 
 
-class BudgetForm(Model):
+class BudgetSpec(Model):
     """Per-minute token bucket capacities and a daily quota, in units. Null means no limit."""
 
     app: Units | None = Field(
@@ -76,7 +76,7 @@ class BudgetForm(Model):
     day: Units | None = Field(default=None, description="Units per UTC day for each caller.")
 
 
-class WeightsForm(Model):
+class WeightsSpec(Model):
     """Units charged per token, with at most three decimal places."""
 
     input: _Number = 1
@@ -84,7 +84,7 @@ class WeightsForm(Model):
     output: _Number = 1
 
 
-class PriceForm(Model):
+class PriceSpec(Model):
     """The price of a million tokens, in any one currency, with at most six decimals."""
 
     input: _Price = Field(examples=[0.15])
@@ -96,7 +96,7 @@ class PriceForm(Model):
     output: _Price = Field(default=0, examples=[0.6])
 
 
-class LlmForm(Model):
+class LlmSpec(Model):
     """How calls to an app that uses the `llm` protocol are parsed and priced."""
 
     output: _Tokens = Field(
@@ -104,7 +104,7 @@ class LlmForm(Model):
     )
     cap: _CapField = "max_tokens"
     bytes_per_token: _Number = 2
-    weights: WeightsForm = WeightsForm()
+    weights: WeightsSpec = WeightsSpec()
     model: _Name | None = Field(
         default=None, description="The model name sent to the host instead of the client's."
     )
@@ -114,7 +114,7 @@ class LlmForm(Model):
         examples=[{"POST /v1/audio/speech": 500}],
         description="Fixed cost per call in units, by method and path.",
     )
-    prices: dict[_Name, PriceForm] = Field(
+    prices: dict[_Name, PriceSpec] = Field(
         default={},
         max_length=1000,
         examples=[{"llama-3": {"input": 0.15, "output": 0.6}}],
@@ -122,7 +122,7 @@ class LlmForm(Model):
     )
 
 
-class DeploymentLlmForm(Model):
+class DeploymentLlmSpec(Model):
     """Per-deployment overrides of the `llm` settings. Null inherits the catalog's setting."""
 
     model: _Name | None = Field(
@@ -131,13 +131,13 @@ class DeploymentLlmForm(Model):
     output: _Tokens | None = None
     cap: _CapField | None = None
     bytes_per_token: _Number | None = None
-    weights: WeightsForm | None = None
-    prices: dict[_Name, PriceForm] | None = Field(
+    weights: WeightsSpec | None = None
+    prices: dict[_Name, PriceSpec] | None = Field(
         default=None, max_length=1000, description="Replaces the catalog's prices."
     )
 
 
-class DeploymentForm(Model):
+class DeploymentSpec(Model):
     """A deployment, which serves a model from the hosts of an app."""
 
     id: Id = Field(examples=["stable"])
@@ -151,13 +151,13 @@ class DeploymentForm(Model):
         le=1_000,
         description="Lower numbers are tried first. Weights apply within a priority.",
     )
-    llm: DeploymentLlmForm = DeploymentLlmForm()
+    llm: DeploymentLlmSpec = DeploymentLlmSpec()
 
 
-class CatalogForm(Model):
+class CatalogSpec(Model):
     """A model catalog. An app with a catalog routes calls to deployments instead of hosts."""
 
-    models: dict[_Name, list[DeploymentForm]] = Field(
+    models: dict[_Name, list[DeploymentSpec]] = Field(
         max_length=1000, examples=[{"llama-3": [{"id": "stable", "app": "llama", "weight": 1}]}]
     )
     default: _Name | None = Field(
@@ -175,7 +175,7 @@ class CatalogForm(Model):
     )
 
 
-class TermsForm(Model):
+class AccessPolicySpec(Model):
     """An app's access policy and budgets."""
 
     callers: list[Literal["anyone", "keys", "sessions"] | IssuerRole | IssuerSubject] = Field(
@@ -196,7 +196,7 @@ class TermsForm(Model):
             "The app's protocol: generic HTTP, the Open Inference Protocol (`v2`), or an LLM API."
         ),
     )
-    budget: BudgetForm | None = Field(
+    budget: BudgetSpec | None = Field(
         default=None,
         examples=[{"caller": 1000}],
         description=(
@@ -213,20 +213,20 @@ class TermsForm(Model):
             "The maximum request body size in bytes. If null, it is unlimited, or 32 MiB for `llm`."
         ),
     )
-    llm: LlmForm | None = Field(default=None, examples=[None])
-    catalog: CatalogForm | None = Field(default=None, examples=[None])
+    llm: LlmSpec | None = Field(default=None, examples=[None])
+    catalog: CatalogSpec | None = Field(default=None, examples=[None])
 
 
-TERMS: Final = tuple(TermsForm.model_fields)
+ACCESS_POLICY_FIELDS: Final = tuple(AccessPolicySpec.model_fields)
 """The fields of an app's JSON that make up its access policy."""
 
 
-def read_terms(fields: Mapping[str, object]) -> AppTerms | None:
+def read_access_policy(fields: Mapping[str, object]) -> AccessPolicy | None:
     """Validate and parse the access policy fields of a stored app. Raises ValueError."""
-    return parse_terms(validate(TermsForm.model_validate_json, fields)) if fields else None
+    return parse_access_policy(validate(AccessPolicySpec.model_validate_json, fields)) if fields else None
 
 
-def parse_terms(form: TermsForm) -> AppTerms | None:
+def parse_access_policy(spec: AccessPolicySpec) -> AccessPolicy | None:
     """Build the access policy from validated fields, or return None if all are defaults.
 
     Raises:
@@ -234,53 +234,53 @@ def parse_terms(form: TermsForm) -> AppTerms | None:
     """
     issuers = [
         IssuerRule(**{name: check_printable(name, text) for name, text in caller})
-        for caller in form.callers
+        for caller in spec.callers
         if not isinstance(caller, str)
     ]
-    catalog = None if form.catalog is None else _parse_catalog(form.catalog)
-    implies_llm = catalog is not None and "protocol" not in form.model_fields_set
-    protocol = AppProtocol.LLM if implies_llm else AppProtocol(form.protocol)
+    catalog = None if spec.catalog is None else _parse_catalog(spec.catalog)
+    implies_llm = catalog is not None and "protocol" not in spec.model_fields_set
+    protocol = AppProtocol.LLM if implies_llm else AppProtocol(spec.protocol)
     is_llm = protocol is AppProtocol.LLM
-    for name, value in (("llm", form.llm), ("catalog", catalog)):
+    for name, value in (("llm", spec.llm), ("catalog", catalog)):
         if value is not None and not is_llm:
             raise ValueError(f'{name}: requires the protocol "llm"')
     budget = LLM_BUDGETS if is_llm else None
-    if form.budget is not None:
+    if spec.budget is not None:
         # An omitted bucket keeps its default capacity, but null removes the bucket.
-        budget = replace(budget or UnitBudgets(), **form.budget.model_dump(exclude_unset=True))
-    terms = AppTerms(
-        anyone="anyone" in form.callers,
-        keys="keys" in form.callers,
-        sessions="sessions" in form.callers,
+        budget = replace(budget or UnitBudgets(), **spec.budget.model_dump(exclude_unset=True))
+    access = AccessPolicy(
+        anyone="anyone" in spec.callers,
+        keys="keys" in spec.callers,
+        sessions="sessions" in spec.callers,
         issuers=tuple(dict.fromkeys(issuers)),
-        internal=form.exposure == "internal",
+        internal=spec.exposure == "internal",
         protocol=protocol,
         budget=budget,
-        max_body=form.max_body or (LLM_BODY if is_llm else None),
-        llm=LlmTerms(**_parse_llm(form.llm or LlmForm())) if is_llm else None,
+        max_body=spec.max_body or (LLM_MAX_BODY_BYTES if is_llm else None),
+        llm=LlmPolicy(**_parse_llm(spec.llm or LlmSpec())) if is_llm else None,
         catalog=catalog,
-        public=form.exposure == "public",
+        public=spec.exposure == "public",
     )
-    return None if terms == OPEN else terms
+    return None if access == OPEN_ACCESS else access
 
 
-def write_terms(terms: AppTerms | None) -> dict[str, Any]:
+def write_access_policy(access: AccessPolicy | None) -> dict[str, Any]:
     """Serialize an access policy to JSON, including default values."""
-    terms = terms or OPEN
+    access = access or OPEN_ACCESS
     return {
         "callers": [
-            *(kind for kind in CALLER_KINDS if getattr(terms, kind)),
+            *(kind for kind in CALLER_KINDS if getattr(access, kind)),
             *(
                 {name: text for name, text in asdict(rule).items() if text}
-                for rule in terms.issuers
+                for rule in access.issuers
             ),
         ],
-        "exposure": "internal" if terms.internal else "public" if terms.public else "auto",
-        "protocol": terms.protocol.value,
-        "budget": terms.budget and write_budget(terms.budget),
-        "max_body": terms.max_body,
-        "llm": terms.llm and _write_llm(terms.llm),
-        "catalog": terms.catalog and _write_catalog(terms.catalog),
+        "exposure": "internal" if access.internal else "public" if access.public else "auto",
+        "protocol": access.protocol.value,
+        "budget": access.budget and write_budget(access.budget),
+        "max_body": access.max_body,
+        "llm": access.llm and _write_llm(access.llm),
+        "catalog": access.catalog and _write_catalog(access.catalog),
     }
 
 
@@ -289,32 +289,32 @@ def write_budget(budget: UnitBudgets) -> dict[str, int | None]:
     return {"app": budget.app, "caller": budget.caller, "day": budget.day}
 
 
-def _parse_llm(form: LlmForm | DeploymentLlmForm) -> dict[str, Any]:
+def _parse_llm(spec: LlmSpec | DeploymentLlmSpec) -> dict[str, Any]:
     """Return the `LlmPolicy` attributes for the fields that are not null."""
-    settings = {name: value for name, value in form if value is not None}
-    if form.bytes_per_token is not None:
-        settings["bytes_per_token"] = _thousandths(form.bytes_per_token)
-    if form.bytes_per_token == 0:
+    settings = {name: value for name, value in spec if value is not None}
+    if spec.bytes_per_token is not None:
+        settings["bytes_per_token"] = _thousandths(spec.bytes_per_token)
+    if spec.bytes_per_token == 0:
         raise ValueError("llm: bytes_per_token must be greater than 0")
-    if isinstance(form, LlmForm):
-        if not all(map(_is_operation, form.paths)):
+    if isinstance(spec, LlmSpec):
+        if not all(map(_is_operation, spec.paths)):
             raise ValueError(
                 'llm: each key in paths must be a method and a path, such as "POST '
                 '/v1/audio/speech"'
             )
-        settings["paths"] = tuple(sorted(form.paths.items()))
-    if form.weights is not None:
-        settings["weights"] = TokenWeights(*(_thousandths(weight) for _, weight in form.weights))
-    if form.model is not None:
-        check_printable("llm", form.model)
-    if form.prices is not None:
-        settings["prices"] = tuple(sorted(starmap(_parse_price, form.prices.items())))
+        settings["paths"] = tuple(sorted(spec.paths.items()))
+    if spec.weights is not None:
+        settings["weights"] = TokenWeights(*(_thousandths(weight) for _, weight in spec.weights))
+    if spec.model is not None:
+        check_printable("llm", spec.model)
+    if spec.prices is not None:
+        settings["prices"] = tuple(sorted(starmap(_parse_price, spec.prices.items())))
     return settings
 
 
-def _write_llm(llm: LlmTerms) -> dict[str, Any]:
+def _write_llm(llm: LlmPolicy) -> dict[str, Any]:
     prices = {
-        model: dict(zip(PriceForm.model_fields, (n / _MILLIONTHS for n in amounts), strict=True))
+        model: dict(zip(PriceSpec.model_fields, (n / _MILLIONTHS for n in amounts), strict=True))
         for model, *amounts in llm.prices
     }
     return {
@@ -322,7 +322,7 @@ def _write_llm(llm: LlmTerms) -> dict[str, Any]:
         "cap": llm.cap,
         "bytes_per_token": _decimal(llm.bytes_per_token),
         "weights": {
-            kind: _decimal(getattr(llm.weights, kind)) for kind in WeightsForm.model_fields
+            kind: _decimal(getattr(llm.weights, kind)) for kind in WeightsSpec.model_fields
         },
         "model": llm.model,
         "paths": dict(llm.paths),
@@ -348,7 +348,7 @@ def _decimal(thousandths: int) -> int | float:
     return thousandths / THOUSANDTHS if thousandths % THOUSANDTHS else thousandths // THOUSANDTHS
 
 
-def _parse_price(model: str, price: PriceForm) -> ModelPrice:
+def _parse_price(model: str, price: PriceSpec) -> ModelPrice:
     def millionths(kind: str, amount: float) -> int:
         if round(amount, 6) != amount:
             raise ValueError(
@@ -365,26 +365,26 @@ def _parse_price(model: str, price: PriceForm) -> ModelPrice:
     )
 
 
-def _parse_catalog(form: CatalogForm) -> Catalog:
-    if errors := "; ".join(_catalog_errors(form)):
+def _parse_catalog(spec: CatalogSpec) -> Catalog:
+    if errors := "; ".join(_catalog_errors(spec)):
         raise ValueError(f"catalog: {errors}")
     return Catalog(
         models={
-            model: tuple(_parse_deployment(model, one) for one in deployments)
-            for model, deployments in sorted(form.models.items())
+            model: tuple(_parse_deployment(model, deployment) for deployment in deployments)
+            for model, deployments in sorted(spec.models.items())
         },
-        default=form.default,
+        default=spec.default,
         fallback_on={
             model: tuple(sorted({*statuses}))
-            for model, statuses in sorted(form.fallback_on.items())
+            for model, statuses in sorted(spec.fallback_on.items())
             if statuses
         },
     )
 
 
-def _catalog_errors(form: CatalogForm) -> Iterator[str]:
+def _catalog_errors(spec: CatalogSpec) -> Iterator[str]:
     """Yield every error of a catalog, prefixed with its JSON pointer."""
-    for model, deployments in sorted(form.models.items()):
+    for model, deployments in sorted(spec.models.items()):
         pointer = _pointer("models", model)
         yield from _check(pointer, partial(check_text, "the model's name"), model)
         if len(deployments) > MAX_DEPLOYMENTS:
@@ -396,16 +396,16 @@ def _catalog_errors(form: CatalogForm) -> Iterator[str]:
             yield from _check(f"{pointer}/{index}/app", check_app_id, deployment.app)
         if len({deployment.id for deployment in deployments}) < len(deployments):
             yield f"{pointer}: has two deployments with the same id"
-    if form.default is not None and form.default not in form.models:
+    if spec.default is not None and spec.default not in spec.models:
         yield "/default: is not one of the models"
-    for model, statuses in sorted(form.fallback_on.items()):
+    for model, statuses in sorted(spec.fallback_on.items()):
         pointer = _pointer("fallback_on", model)
         if len(statuses) > len(ERROR_STATUSES):
             yield (
                 f"{pointer}: has {len(statuses):,} entries, but the maximum is "
                 f"{len(ERROR_STATUSES)}"
             )
-        if model not in form.models:
+        if model not in spec.models:
             yield f"{pointer}: is not one of the models"
 
 
@@ -420,17 +420,17 @@ def _check(pointer: str, check: Callable[[str], object], value: str) -> Iterator
         yield f"{pointer}: {error}"
 
 
-def _parse_deployment(model: str, form: DeploymentForm) -> Deployment:
+def _parse_deployment(model: str, spec: DeploymentSpec) -> Deployment:
     try:
-        overrides = _parse_llm(form.llm)
+        overrides = _parse_llm(spec.llm)
     except ValueError as error:
-        raise ValueError(f'catalog: model "{model}", deployment "{form.id}": {error}') from None
+        raise ValueError(f'catalog: model "{model}", deployment "{spec.id}": {error}') from None
     return Deployment(
-        deployment_id=form.id,
-        app_id=form.app,
-        weight=form.weight,
-        priority=form.priority,
-        llm=form.llm.model_dump(include={*overrides}, exclude_unset=True),
+        deployment_id=spec.id,
+        app_id=spec.app,
+        weight=spec.weight,
+        priority=spec.priority,
+        llm=spec.llm.model_dump(include={*overrides}, exclude_unset=True),
         overrides=overrides,
     )
 

@@ -26,16 +26,16 @@ from smartgw.features.certificates.data import records as certificate_records
 from smartgw.features.dns.records import HEADS, ZoneHead
 from smartgw.state import jetstream
 from smartgw.state import kinds as records
-from smartgw.state.buckets import DURABLE, BucketKind
+from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
 from smartgw.state.desired import KeyValueEntry
 
 _FORMAT: Final = "smartgw-backup"
 _VERSION: Final = 1
-_MAX_LINE: Final = 2 * jetstream.LARGEST
+_MAX_LINE_BYTES: Final = 2 * jetstream.MAX_MESSAGE_BYTES
 _KEY: Final = re.compile(r"[^\x00-\x20\x7f.*>]+(\.[^\x00-\x20\x7f.*>]+)*")
 """A key becomes part of a NATS subject, so a file must not supply spaces or wildcards."""
-_LATEST: Final = 1e10
-_KINDS: Final = {kind.label: kind for kind in DURABLE}
+_MAX_TIMESTAMP: Final = 1e10
+_KINDS: Final = {kind.label: kind for kind in DURABLE_BUCKETS}
 _ENCRYPTED_KINDS: Final = (SECRETS, HEADS)
 
 Records = Mapping[str, KeyValueEntry]
@@ -103,12 +103,12 @@ def write_backup(path: Path, backup: Backup) -> None:
         temporary = Path(name)
         try:
             with os.fdopen(descriptor, "wb") as file:
-                with gzip.GzipFile(filename="", mode="wb", compresslevel=6, fileobj=file) as packed:
+                with gzip.GzipFile(filename="", mode="wb", compresslevel=6, fileobj=file) as compressed:
                     checksum = hashlib.sha256()
                     for line in map(_line, _documents(backup)):
                         checksum.update(line)
-                        packed.write(line)
-                    packed.write(_line({"sha256": checksum.hexdigest()}))
+                        compressed.write(line)
+                    compressed.write(_line({"sha256": checksum.hexdigest()}))
                 file.flush()
                 os.fsync(file.fileno())
             if read_backup(temporary) != backup:
@@ -185,7 +185,7 @@ def _parse(path: Path, file: gzip.GzipFile) -> Backup:
     checksum = hashlib.sha256()
 
     def next_document() -> Any:
-        line = file.readline(_MAX_LINE)
+        line = file.readline(_MAX_LINE_BYTES)
         if not line:
             raise EOFError
         checksum.update(line)
@@ -214,7 +214,7 @@ def _parse(path: Path, file: gzip.GzipFile) -> Backup:
 
 def _entry(key: str, revision: object, time: float, encoded: str) -> KeyValueEntry:
     value = base64.b64decode(encoded, validate=True)
-    if not _KEY.fullmatch(key) or len(value) > jetstream.LARGEST:
+    if not _KEY.fullmatch(key) or len(value) > jetstream.MAX_MESSAGE_BYTES:
         raise ValueError("record")
     return KeyValueEntry(key, value, _count(revision), _time(time))
 
@@ -226,6 +226,6 @@ def _count(number: object) -> int:
 
 
 def _time(seconds: float) -> float:
-    if not 0 <= seconds < _LATEST:
+    if not 0 <= seconds < _MAX_TIMESTAMP:
         raise ValueError("time")
     return float(seconds)

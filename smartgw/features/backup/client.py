@@ -11,18 +11,18 @@ from smartgw.base.settings.core import Settings
 from smartgw.features.backup.archive import BackupError, BucketSnapshot
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.bus import make_bus
+from smartgw.state.bus import create_nats_client
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import BusRequests, KeyValue, Nobody
+from smartgw.state.keyvalue import NatsRequester, KeyValue, NoResponders
 from smartgw.state.watcher import BucketFollower
-from smartgw_hosts.bus.client import BusAway
+from smartgw_hosts.bus.client import NatsUnavailable
 
 TIMEOUT: Final = 15.0
 """Seconds to wait for a connection, a response, or the next record of a bucket."""
-_IN_FLIGHT: Final = 12
+_MAX_IN_FLIGHT: Final = 12
 """Concurrent requests. Twelve of the largest records fit into the connection's 1 MiB buffer."""
-_POLL: Final = 0.02
+_POLL_INTERVAL: Final = 0.02
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -31,30 +31,30 @@ R = TypeVar("R")
 class _Collector:
     """A `BucketSink` that collects the current record of every key."""
 
-    known = ("", 0)
-    holds = 0
+    position = ("", 0)
+    record_count = 0
 
     def __init__(self) -> None:
         self.records: dict[str, KeyValueEntry] = {}
         self.revision = 0
         self.complete = False
 
-    def begin(self, sweep: FullSync) -> None:
+    def begin_sync(self, full_sync: FullSync) -> None:
         self.records = {}
         self.revision = 0
         self.complete = False
 
-    def take(self, entry: KeyValueEntry, *, swept: bool) -> None:
+    def add_entry(self, entry: KeyValueEntry, *, from_sync: bool) -> None:
         self.revision = max(self.revision, entry.revision)
         if entry.value is None:
             self.records.pop(entry.key, None)
         else:
             self.records[entry.key] = entry
 
-    async def end(self, sweep: FullSync) -> None:
-        self.revision = max(self.revision, sweep.floor)
+    async def end_sync(self, full_sync: FullSync) -> None:
+        self.revision = max(self.revision, full_sync.floor)
 
-    def abandon(self) -> None:
+    def abort_sync(self) -> None:
         self.complete = False
 
     def caught_up(self) -> None:
@@ -69,12 +69,12 @@ class BucketClient:
 
     def __init__(self, settings: Settings) -> None:
         self._base = settings.state.bucket
-        self.bus = make_bus(settings, "backup", lambda: None, self._on_connection)
+        self.nats = create_nats_client(settings, "backup", lambda: None, self._on_connection)
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}"
-        self._requests = BusRequests(self.bus, f"{inbox}.r")
+        self._requests = NatsRequester(self.nats, f"{inbox}.r")
         self._buckets = {
             kind: KeyValue(
-                self._requests, self.name(kind), kind, timeout=TIMEOUT, guard=self._explained
+                self._requests, self.name(kind), kind, timeout=TIMEOUT, guard=self._translate_errors
             )
             for kind in BucketKind
         }
@@ -84,12 +84,12 @@ class BucketClient:
         for kind in (BucketKind.STATE, BucketKind.CERTS):
             collector = _Collector()
             follower = BucketFollower(
-                self.bus,
+                self.nats,
                 self._requests,
                 inbox=f"{inbox}.p",
                 bucket=self.name(kind),
                 replicas=settings.state.replicas,
-                taker=collector,
+                sink=collector,
                 reconcile=86_400.0,
                 kind=kind,
                 raw=True,
@@ -98,7 +98,7 @@ class BucketClient:
 
     def _on_connection(self, connected: bool) -> None:
         if not connected:
-            self._requests.lost()
+            self._requests.fail_pending()
             for follower, _ in self._readers.values():
                 follower.disconnected()
 
@@ -163,25 +163,25 @@ class BucketClient:
             async with asyncio.timeout(TIMEOUT) as timeout:
                 while not collector.complete:
                     revision = collector.revision
-                    await asyncio.sleep(_POLL)
+                    await asyncio.sleep(_POLL_INTERVAL)
                     if collector.revision > revision:
                         timeout.reschedule(clock() + TIMEOUT)
             return BucketSnapshot(dict(collector.records), collector.revision)
         except TimeoutError:
-            reason = self.bus.fault or follower.fault
+            reason = self.nats.last_error or follower.fault
             raise BackupError(f"cannot read the bucket {self.name(kind)}: {reason}") from None
         finally:
             await follower.stop()
 
     @contextlib.contextmanager
-    def _explained(self, subject: str) -> Iterator[None]:
+    def _translate_errors(self, subject: str) -> Iterator[None]:
         try:
             yield
-        except Nobody:
+        except NoResponders:
             raise BackupError(f"no JetStream server handles {subject} (nats-server -js)") from None
-        except BusAway as error:
+        except NatsUnavailable as error:
             raise BackupError(
-                f"{subject} failed: {self.bus.fault or error}. Check that most NATS servers are "
+                f"{subject} failed: {self.nats.last_error or error}. Check that most NATS servers are "
                 "up, and that the gateway's user has the permissions in infra/nats/nats.conf"
             ) from None
         except JetStreamError as error:
@@ -195,23 +195,23 @@ async def connect(settings: Settings) -> AsyncIterator[BucketClient]:
         client = BucketClient(settings)
     except (OSError, ValueError) as error:
         raise BackupError(f"cannot load the NATS credentials: {error}") from None
-    await client.bus.start()
+    await client.nats.start()
     try:
         try:
             async with asyncio.timeout(TIMEOUT):
-                await client.bus.wait_connected()
+                await client.nats.wait_connected()
         except TimeoutError:
-            servers = ", ".join(client.bus.addresses)
-            raise BackupError(f"cannot connect to NATS at {servers}: {client.bus.fault}") from None
+            servers = ", ".join(client.nats.addresses)
+            raise BackupError(f"cannot connect to NATS at {servers}: {client.nats.last_error}") from None
         yield client
     finally:
-        await client.bus.stop()
+        await client.nats.stop()
 
 
 async def for_each(request: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
     """Send one request per item, in order and a few at a time, and return the results."""
     results: list[R] = []
     remaining = iter(items)
-    while batch := list(islice(remaining, _IN_FLIGHT)):
+    while batch := list(islice(remaining, _MAX_IN_FLIGHT)):
         results += await asyncio.gather(*map(request, batch))
     return results

@@ -35,28 +35,28 @@ class RestorePlan:
         return not (self.add or self.overwrite or self.delete)
 
 
-def plan_restore(kind: BucketKind, wanted: Records, live: Records) -> RestorePlan:
+def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> RestorePlan:
     """Compare a backup with the live data of a bucket.
 
     The shared state is made identical to the backup. Certificates and usage are merged, so that a
     restore never brings back an older certificate or a lower count.
     """
     plan = RestorePlan(add=[], overwrite=[], delete=[])
-    for key, entry in wanted.items():
+    for key, entry in backed_up.items():
         current = live.get(key)
         if current is None:
             plan.add.append(entry)
         elif current.value != entry.value and not _keeps_live(kind, current, entry):
             plan.overwrite.append(entry)
     if kind is BucketKind.STATE:
-        plan.delete.extend(entry for key, entry in live.items() if key not in wanted)
+        plan.delete.extend(entry for key, entry in live.items() if key not in backed_up)
     return plan
 
 
-def _keeps_live(kind: BucketKind, live: KeyValueEntry, wanted: KeyValueEntry) -> bool:
+def _keeps_live(kind: BucketKind, live: KeyValueEntry, backed_up: KeyValueEntry) -> bool:
     if kind is BucketKind.CERTS:
         expiry = expiry_of(live)
-        return expiry is not None and expiry >= (expiry_of(wanted) or 0)
+        return expiry is not None and expiry >= (expiry_of(backed_up) or 0)
     return kind is BucketKind.USAGE
 
 
@@ -97,7 +97,7 @@ async def restore_bucket(
     bucket = await client.info(kind)
     if bucket is None:
         await client.create(kind, replicas, after_revision=snapshot.revision)
-    elif bucket.writes != jetstream.subject(name, ""):
+    elif bucket.write_prefix != jetstream.subject(name, ""):
         raise BackupError(f"the bucket {name} is a mirror; restore it at a gateway of its origin")
     marker = await client.put(kind, RESTORE_KEY, b"{}", jetstream.put_headers(jetstream.ROLLUP))
     removal = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP)
@@ -121,19 +121,19 @@ async def restore_bucket(
         await asyncio.sleep(attempt * _RETRY_SECONDS)
     else:
         raise BackupError(f"the bucket {name} still differs from the backup after it was written")
-    done = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP, of_key=marker)
-    if not await client.put(kind, RESTORE_KEY, b"", done):
+    completion_headers = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP, key_revision=marker)
+    if not await client.put(kind, RESTORE_KEY, b"", completion_headers):
         raise BackupError(f"another restore has taken over the bucket {name}")
 
 
 async def _apply(client: BucketClient, kind: BucketKind, plan: RestorePlan, live: Records) -> None:
     def history(key: str) -> dict[str, str]:
-        fields = jetstream.history_fields(live[key].revision if key in live else 0, None)
+        headers = jetstream.history_headers(live[key].revision if key in live else 0, None)
         # As in ordinary writes, a secret's earlier versions are not kept.
-        return fields | jetstream.ROLLUP if kind_at(key).history == "none" else fields
+        return headers | jetstream.ROLLUP if kind_at(key).history == "none" else headers
 
     async def write(entry: KeyValueEntry) -> None:
-        headers = jetstream.put_headers(history(entry.key), jetstream.written_at(entry.time))
+        headers = jetstream.put_headers(history(entry.key), jetstream.write_time_header(entry.time))
         await client.put(kind, entry.key, entry.value or b"", headers)
 
     async def delete(entry: KeyValueEntry) -> None:

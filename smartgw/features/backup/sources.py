@@ -10,7 +10,7 @@ from smartgw.features.backup.archive import Backup, BackupError, BucketSnapshot
 from smartgw.features.backup.client import BucketClient
 from smartgw.features.certificates.bucket_file import FILE, RecordReader
 from smartgw.features.certificates.settings import AcmeConfig
-from smartgw.state.buckets import DURABLE, LOST_KEY, RESTORE_KEY, BucketKind
+from smartgw.state.buckets import DURABLE_BUCKETS, LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry, Stored
 from smartgw.state.disk import cache
 from smartgw.state.disk.bundle import HighestSeen, SnapshotRefused
@@ -51,7 +51,7 @@ async def from_nats(client: BucketClient, settings: Settings) -> Backup:
     """
     created = time.time()
     buckets = {}
-    for kind in DURABLE:
+    for kind in DURABLE_BUCKETS:
         live = await client.read(kind)
         if _is_lost(kind, live, settings):
             raise BackupError(
@@ -104,7 +104,7 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
             key = files.identity().public_key
             state = cache.read(
                 data=bundle, changes=changes, seen=HighestSeen(), cluster=settings.cluster, key=key
-            ).desired
+            ).state
             entries = [
                 KeyValueEntry(
                     key=name,

@@ -23,10 +23,10 @@ from smartgw.state.interface import Conflict, StateUnavailable
 
 if TYPE_CHECKING:
     from smartgw.features.certificates.data.records import CertificateRecord
-    from smartgw.features.certificates.service import OrderedCertificates
+    from smartgw.features.certificates.service import CertificateService
 
 
-_MOST_CHARACTERS, _MOST_OF_KEY = 24_000, 4_096
+_MAX_CHAIN_CHARS, _MAX_KEY_CHARS = 24_000, 4_096
 """Size limits for the PEM chain and key. The key limit fits a 4,096-bit RSA key."""
 
 
@@ -68,17 +68,17 @@ class CertificateWrite(Model):
     """A certificate and private key to upload. The key is encrypted before it is stored."""
 
     certificate: str = Field(
-        max_length=_MOST_CHARACTERS,
+        max_length=_MAX_CHAIN_CHARS,
         description="The certificate and its intermediates in PEM format, in any order.",
     )
     key: str = Field(
-        max_length=_MOST_OF_KEY,
+        max_length=_MAX_KEY_CHARS,
         repr=False,
         description="The private key in PEM format, without a passphrase.",
     )
 
 
-class RootOf(Model):
+class RootQuery(Model):
     """Selects which private root certificate to return."""
 
     root_of: str | None = Field(
@@ -119,12 +119,12 @@ class CertificateControl(Endpoints, tag="certificates"):
     """
 
     def __init__(
-        self, certificates: "Callable[[], OrderedCertificates | None]", audit: Audit
+        self, certificates: "Callable[[], CertificateService | None]", audit: Audit
     ) -> None:
         self._certificates = certificates
         self._audit = audit
 
-    def _orders(self) -> "OrderedCertificates":
+    def _orders(self) -> "CertificateService":
         orders = self._certificates()
         if orders is None:
             message = "no CA is configured; set acme.directories in the configuration"
@@ -137,27 +137,27 @@ class CertificateControl(Endpoints, tag="certificates"):
         ResponseSpec(200, "The certificates.", CertificateList),
         ResponseSpec(404, "No CA is configured.", Error),
     )
-    async def list_certificates(self, call: Call, query: RootOf) -> Reply:
+    async def list_certificates(self, call: Call, query: RootQuery) -> Reply:
         """List managed certificates.
 
         Certificates loaded from `certs.files` are not included.
         """
         orders = self._orders()
-        signed = query.root_of and parameter(canonical_hostname, query.root_of, "root_of")
-        found = [
-            dict(one)
+        hostname = query.root_of and parameter(canonical_hostname, query.root_of, "root_of")
+        resources = [
+            dict(certificate)
             | {
-                name: one[name] and rfc3339(one[name])
+                name: certificate[name] and rfc3339(certificate[name])
                 for name in ("not_after", "next_order_at", "since")
             }
-            for one in await orders.view.listed()
+            for certificate in await orders.view.list_all()
         ]
         return Reply(
             {
-                "certificates": found,
+                "certificates": resources,
                 "accounts": dict(orders.runner.authorities.urls()),
-                "roots": orders.runner.authorities.roots(signed or None),
-                "second_key_secrets": orders.rotation.left,
+                "roots": orders.runner.authorities.roots(hostname or None),
+                "second_key_secrets": orders.rotation.remaining,
             }
         )
 
@@ -178,17 +178,17 @@ class CertificateControl(Endpoints, tag="certificates"):
         """
         name = call.path["hostname"].lower()
         try:
-            known = await self._orders().runner.renew(name)
+            exists = await self._orders().runner.renew(name)
         except Conflict:
             message = f"a certificate for {name} is already being ordered; check again in a minute"
             raise ApiError(409, "order_in_progress", message) from None
         except StateUnavailable as error:
             raise not_stored(error) from None
-        if not known:
+        if not exists:
             raise ApiError(
                 404, "unknown_certificate", f"there is no managed certificate for {name}"
             )
-        await self._note(call, "certificate.renew", name)
+        await self._audit_change(call, "certificate.renew", name)
         return Reply(None, 204)
 
     @endpoint(
@@ -207,7 +207,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         traffic. The gateways order a replacement when one sixth of its lifetime is left.
         """
         # Imported lazily, because the X.509 libraries use memory that most gateways do not need.
-        from smartgw_certs.checks import REMEDIES, CertificateRefused
+        from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused
 
         name = parameter(canonical_hostname, call.path["hostname"], "hostname")
         try:
@@ -215,31 +215,31 @@ class CertificateControl(Endpoints, tag="certificates"):
                 name, body.certificate.encode(), body.key.encode()
             )
         except CertificateRefused as refused:
-            message = f"{refused}; {REMEDIES[refused.fault]}"
-            more = {"cause": refused.fault.value}
-            raise ApiError(400, "bad_certificate", message, more=more) from None
+            message = f"{refused}; {REJECTION_HINTS[refused.reason]}"
+            details = {"cause": refused.reason.value}
+            raise ApiError(400, "bad_certificate", message, extra_fields=details) from None
         except Conflict:
             message = f"another certificate for {name} was stored concurrently; retry the request"
             raise ApiError(409, "conflict", message) from None
         except StateUnavailable as error:
             raise not_stored(error) from None
-        await self._note(
+        await self._audit_change(
             call,
             action="certificate.replace",
             name=name,
-            before=_audited(before),
-            after=_audited(after),
+            before=_audit_summary(before),
+            after=_audit_summary(after),
         )
         return Reply(None, 204)
 
-    async def _note(
+    async def _audit_change(
         self, call: Call, action: str, name: str, before: object = None, after: object = None
     ) -> None:
         subject = {"certificate": name}
-        await self._audit.note(call.service, call.request_id, action, subject, before, after)
+        await self._audit.record(call.service, call.request_id, action, subject, before, after)
 
 
-def _audited(record: "CertificateRecord | None") -> dict[str, object] | None:
+def _audit_summary(record: "CertificateRecord | None") -> dict[str, object] | None:
     """Return what identifies a certificate in the audit log. The private key is left out."""
     if record is None or not record.chain:
         return None

@@ -12,25 +12,25 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.features.certificates.bucket_file import KeptRecords, is_damage
+from smartgw.base.telemetry.problem import Finding
+from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
 from smartgw.features.certificates.records import expiry_of, must_survive, with_certificate_of
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.desired import FullSync, KeyValueEntry
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import AnswerLost, BusRequests, KeyValue
-from smartgw.state.watcher import BucketFollower, Lost, bucket_lost
-from smartgw_hosts.bus.client import Bus, BusAway
-from smartgw_hosts.tasks import end
+from smartgw.state.keyvalue import ResponseLost, NatsRequester, KeyValue
+from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
+from smartgw_hosts.tasks import cancel_and_wait
 
-PATIENCE: Final = 5.0
+WRITE_TIMEOUT: Final = 5.0
 """Seconds to wait for a write to be acknowledged."""
-TELL_SECONDS: Final = 5.0
+ANNOUNCE_DELAY_SECONDS: Final = 5.0
 """Seconds after startup until cached records are announced. Deferring this speeds up startup."""
-TIDY_SECONDS: Final = 3.0
-_LOOKS: Final = 20
+FLUSH_SECONDS: Final = 3.0
+_MAX_POLLS: Final = 20
 
 _log = logging.getLogger(__name__)
 
@@ -47,61 +47,61 @@ class RecordBucket:
 
     def __init__(
         self,
-        bus: Bus,
+        nats: NatsClient,
         inbox: str,
         name: str,
         replicas: int,
         reconcile: float,
-        records: KeptRecords,
+        records: RecordCache,
         on_change: Callable[[Collection[str]], None],
     ) -> None:
         self.records = records
         self._name = name
         self._write_back: set[str] = set()
-        self.unkept = ""
+        self.persist_error = ""
         self._on_change = on_change
         identity, revision = records.known
         self._identity = identity
         self._revision = revision
-        self._before = self._revision
-        self._untidy = False
-        self._caught_up = self._told = False
+        self._previous_revision = self._revision
+        self._dirty = False
+        self._caught_up = self._announced = False
         self._tasks: list[asyncio.Task[None]] = []
-        self._sweep: FullSync | None = None
-        self._requests = BusRequests(bus, f"{inbox}.r")
-        self._kv = KeyValue(self._requests, name, timeout=PATIENCE)
+        self._full_sync: FullSync | None = None
+        self._requests = NatsRequester(nats, f"{inbox}.r")
+        self._kv = KeyValue(self._requests, name, timeout=WRITE_TIMEOUT)
         self._follower = BucketFollower(
-            bus,
+            nats,
             self._requests,
             inbox=f"{inbox}.p",
             bucket=name,
             replicas=replicas,
-            taker=self,
+            sink=self,
             reconcile=reconcile,
             kind=BucketKind.CERTS,
         )
 
     def start(self) -> None:
         """Start watching the bucket in the background."""
-        self._hurry()
+        self._announce_urgent()
         self._follower.start()
         self._tasks = [
-            asyncio.create_task(self._tell(), name="kept certificates"),
-            asyncio.create_task(self._tidy(), name="keeping certificates"),
+            asyncio.create_task(self._announce_cached(), name="kept certificates"),
+            asyncio.create_task(self._flush_periodically(), name="keeping certificates"),
         ]
 
     async def stop(self) -> None:
         """Stop watching the bucket, leaving the NATS connection open. Safe to call twice."""
         await self._follower.stop()
         if self._tasks:
-            await end(*self._tasks)
+            await cancel_and_wait(*self._tasks)
             self._tasks = []
-            await self._write_down()
+            await self._flush()
 
     def on_bus(self, connected: bool) -> None:
         """Handle the NATS connection going up or down."""
         if not connected:
-            self._requests.lost()
+            self._requests.fail_pending()
             self._follower.disconnected()
 
     @property
@@ -112,9 +112,9 @@ class RecordBucket:
     @property
     def loaded(self) -> bool:
         """Whether the whole bucket has been read since startup and passed to `on_change`."""
-        return self._caught_up and self._told
+        return self._caught_up and self._announced
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield a finding if the bucket has to be restored."""
         if self._follower.needs_restore:
             effect = "Existing certificates are still served, but none can be ordered or renewed."
@@ -138,62 +138,62 @@ class RecordBucket:
         bucket = self._follower.bucket
         if self.fault or bucket is None:
             raise StateUnavailable(self.fault or "the certificate bucket is not being watched yet")
-        headers = jetstream.put_headers(of_key=expect)
+        headers = jetstream.put_headers(key_revision=expect)
         if value is None:
-            headers = jetstream.delete_headers(bucket, of_key=expect)
+            headers = jetstream.delete_headers(bucket, key_revision=expect)
         try:
-            return await self._kv.put(key, value or b"", headers, prefix=bucket.writes)
-        except AnswerLost as lost:
-            return await self._stored(key, value, expect, str(lost))
-        except BusAway as error:
+            return await self._kv.put(key, value or b"", headers, prefix=bucket.write_prefix)
+        except ResponseLost as lost:
+            return await self._await_write(key, value, expect, str(lost))
+        except NatsUnavailable as error:
             raise StateUnavailable(str(error)) from None
-        except JetStreamError as refused:
-            last = refused.last or 0
-            if refused.code in jetstream.WRONG_SEQUENCE:
+        except JetStreamError as rejection:
+            last = rejection.last_revision or 0
+            if rejection.code in jetstream.WRONG_SEQUENCE:
                 if expect == self.revision(key) == 0 < last <= self._revision:
                     # The conflict is with a delete marker that we have already seen.
                     return await self.write(key, value, last)
                 raise Conflict(last) from None
             # A malformed response does not say whether the write was stored.
-            raise StateUnavailable(str(refused), sent=not refused.code) from None
+            raise StateUnavailable(str(rejection), sent=not rejection.code) from None
 
-    async def _stored(self, key: str, value: bytes | None, expect: int, why: str) -> int:
+    async def _await_write(self, key: str, value: bytes | None, expect: int, reason: str) -> int:
         """Wait for a write whose acknowledgment was lost to appear, and return its revision."""
-        for _ in range(_LOOKS):
-            found = self.records.get(key)
-            if found is not None and found.revision > expect and found.value == value:
-                return found.revision
-            await asyncio.sleep(PATIENCE / _LOOKS)
-        raise StateUnavailable(why, sent=True)
+        for _ in range(_MAX_POLLS):
+            entry = self.records.get(key)
+            if entry is not None and entry.revision > expect and entry.value == value:
+                return entry.revision
+            await asyncio.sleep(WRITE_TIMEOUT / _MAX_POLLS)
+        raise StateUnavailable(reason, sent=True)
 
-    def _hurry(self) -> None:
+    def _announce_urgent(self) -> None:
         """Announce orders in progress first, because a CA may be about to validate them."""
-        for key in self.records.urgent():
+        for key in self.records.urgent_keys():
             self._on_change((key,))
 
-    async def _tell(self) -> None:
+    async def _announce_cached(self) -> None:
         """Announce the records that were cached by an earlier run."""
         if self._revision:
-            await asyncio.sleep(TELL_SECONDS)
+            await asyncio.sleep(ANNOUNCE_DELAY_SECONDS)
             try:
                 await asyncio.to_thread(self.records.check)
-                self._write_back.update(await asyncio.to_thread(self.records.unstored))
-                self._on_change(await asyncio.to_thread(self.records.others))
+                self._write_back.update(await asyncio.to_thread(self.records.unstored_keys))
+                self._on_change(await asyncio.to_thread(self.records.keys_except))
             except sqlite3.Error as error:
-                self._follower.lose(self._unwritten(error))
-        self._told = True
+                self._follower.interrupt(self._on_write_error(error))
+        self._announced = True
 
-    async def _tidy(self) -> None:
+    async def _flush_periodically(self) -> None:
         while True:
-            await asyncio.sleep(TIDY_SECONDS)
-            if self._untidy and self._sweep is None:
-                self._untidy = False
-                await self._write_down()
+            await asyncio.sleep(FLUSH_SECONDS)
+            if self._dirty and self._full_sync is None:
+                self._dirty = False
+                await self._flush()
             await self._refill()
 
     async def _refill(self) -> None:
         """Write back the records that this gateway kept when the bucket lost them."""
-        while self._write_back and not self.fault and self._sweep is None:
+        while self._write_back and not self.fault and self._full_sync is None:
             key = self._write_back.pop()
             try:
                 if (entry := self.records.get(key)) is not None:
@@ -204,52 +204,52 @@ class RecordBucket:
                 self._write_back.add(key)
                 return
 
-    async def _write_down(self) -> None:
+    async def _flush(self) -> None:
         """Flush all received changes to disk."""
         try:
-            self.records.reached(self._identity, self._revision)
-            await asyncio.to_thread(self.records.tidy)
-            self.unkept = ""
+            self.records.set_position(self._identity, self._revision)
+            await asyncio.to_thread(self.records.checkpoint)
+            self.persist_error = ""
         except sqlite3.Error as error:
-            self.unkept = f"cannot be saved to {self.records.path} ({error})"
+            self.persist_error = f"cannot be saved to {self.records.path} ({error})"
 
-    def _unwritten(self, error: sqlite3.Error) -> Lost:
+    def _on_write_error(self, error: sqlite3.Error) -> WatchInterrupted:
         """Handle a failed file write and return the exception to raise.
 
         Later writes may succeed and leave a gap in the file, so the whole bucket is read again.
         """
         self._identity = ""
-        self.unkept = f"cannot be saved to {self.records.path} ({error})"
-        if is_damage(error):
+        self.persist_error = f"cannot be saved to {self.records.path} ({error})"
+        if is_corruption(error):
             self._caught_up = False
             with contextlib.suppress(sqlite3.Error):
-                self.records.renew()
-        return Lost(f"the bucket {self.unkept}")
+                self.records.reset()
+        return WatchInterrupted(f"the bucket {self.persist_error}")
 
     # ---- follow.BucketSink ----
 
     @property
-    def known(self) -> tuple[str, int]:
+    def position(self) -> tuple[str, int]:
         return self._identity, self._revision
 
     @property
-    def holds(self) -> int:
+    def record_count(self) -> int:
         return len(self.records)
 
-    def begin(self, sweep: FullSync) -> None:
+    def begin_sync(self, full_sync: FullSync) -> None:
         before = self._revision
-        if sweep.replace:
+        if full_sync.replace:
             try:
                 self.records.begin()
             except sqlite3.Error as error:
-                raise self._unwritten(error) from None
+                raise self._on_write_error(error) from None
             # A recreated bucket may have lower revisions.
-            self._revision = sweep.floor
-        self._sweep = sweep
-        self._before = before
+            self._revision = full_sync.floor
+        self._full_sync = full_sync
+        self._previous_revision = before
 
-    def take(self, entry: KeyValueEntry, *, swept: bool) -> None:
-        sweep = self._sweep
+    def add_entry(self, entry: KeyValueEntry, *, from_sync: bool) -> None:
+        sweep = self._full_sync
         self._revision = max(self._revision, entry.revision)
         replaced = sweep is not None and sweep.replace
         first = sweep is None or entry.key not in sweep.seen
@@ -258,14 +258,14 @@ class RecordBucket:
         try:
             old = 0 if replaced and first else self.records.latest(entry.key)
             if entry.revision <= old:
-                if sweep is not None and swept and entry.revision < old <= sweep.floor:
+                if sweep is not None and from_sync and entry.revision < old <= sweep.floor:
                     sweep.rewound = True
                 return
             self._write_back.discard(entry.key)
             self.records.put(self._keep_certificate(entry, replaced=replaced))
         except sqlite3.Error as error:
-            raise self._unwritten(error) from None
-        self._untidy = True
+            raise self._on_write_error(error) from None
+        self._dirty = True
         if not replaced:
             self._on_change((entry.key,))
 
@@ -278,52 +278,52 @@ class RecordBucket:
         if entry.value is None or not (replaced or b'"chain":""' in entry.value):
             return entry
         now = time.time()
-        own = self.records.get(entry.key)
-        if own is None or own.value == entry.value or (expiry_of(own) or 0) <= now:
+        local = self.records.get(entry.key)
+        if local is None or local.value == entry.value or (expiry_of(local) or 0) <= now:
             return entry
         expiry = expiry_of(entry)
         if expiry is None or expiry > now:
             return entry
         self._write_back.add(entry.key)
-        return with_certificate_of(entry, own)
+        return with_certificate_of(entry, local)
 
-    async def end(self, sweep: FullSync) -> None:
+    async def end_sync(self, full_sync: FullSync) -> None:
         try:
-            missing = await asyncio.to_thread(self.records.others, sweep.seen)
+            missing = await asyncio.to_thread(self.records.keys_except, full_sync.seen)
             latest = self.records.latest
-            gone = [key for key in missing if sweep.replace or latest(key) <= sweep.floor]
-            kept = [key for key in gone if self._keep_or_drop(key)]
-            if sweep.replace:
+            removed = [key for key in missing if full_sync.replace or latest(key) <= full_sync.floor]
+            retained = [key for key in removed if self._keep_or_drop(key)]
+            if full_sync.replace:
                 self.records.end(keep=True)
         except sqlite3.Error as error:
-            raise self._unwritten(error) from None
-        self._identity = sweep.bucket
-        self._sweep = None
-        self._untidy = True
-        self.unkept = ""
-        if kept:
+            raise self._on_write_error(error) from None
+        self._identity = full_sync.bucket
+        self._full_sync = None
+        self._dirty = True
+        self.persist_error = ""
+        if retained:
             _log.warning(
-                "certificates: %s lost %d records; writing them back", self._name, len(kept)
+                "certificates: %s lost %d records; writing them back", self._name, len(retained)
             )
-            self._write_back.update(kept)
-        if sweep.replace:
-            self._hurry()
-        self._on_change([*sweep.seen, *gone] if sweep.replace else gone)
+            self._write_back.update(retained)
+        if full_sync.replace:
+            self._announce_urgent()
+        self._on_change([*full_sync.seen, *removed] if full_sync.replace else removed)
 
     def _keep_or_drop(self, key: str) -> bool:
         """Handle a record that is missing from the bucket. Return whether it is retained."""
-        own = self.records.get(key)
-        if own is not None and must_survive(own, time.time()):
-            self.records.put(replace(own, revision=0))
+        local = self.records.get(key)
+        if local is not None and must_survive(local, time.time()):
+            self.records.put(replace(local, revision=0))
             return True
         self.records.put(KeyValueEntry(key, value=None, revision=0, time=0.0))
         return False
 
-    def abandon(self) -> None:
-        if self._sweep is not None and self._sweep.replace:
-            self._revision = self._before
+    def abort_sync(self) -> None:
+        if self._full_sync is not None and self._full_sync.replace:
+            self._revision = self._previous_revision
             self.records.end(keep=False)
-        self._sweep = None
+        self._full_sync = None
 
     def caught_up(self) -> None:
         if not self._caught_up:

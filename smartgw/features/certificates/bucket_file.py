@@ -29,7 +29,7 @@ INSERT OR IGNORE INTO bucket VALUES (1, '', 0);
 _log = logging.getLogger(__name__)
 
 
-def is_damage(error: sqlite3.Error) -> bool:
+def is_corruption(error: sqlite3.Error) -> bool:
     """Return whether an error means that the file is corrupt. Other errors may be transient."""
     return type(error) is sqlite3.DatabaseError
 
@@ -39,17 +39,17 @@ class RecordReader(RecordFile):
 
     def get(self, key: str) -> KeyValueEntry | None:
         """Return a record, or None if there is none."""
-        question = "SELECT key, value, revision, time FROM records WHERE key = ?"
-        row = self._read.execute(question, (key,)).fetchone()
+        query = "SELECT key, value, revision, time FROM records WHERE key = ?"
+        row = self._connection.execute(query, (key,)).fetchone()
         return None if row is None else KeyValueEntry(*row)
 
     def entries(self) -> list[KeyValueEntry]:
         """Return all records."""
-        rows = self._read.execute("SELECT key, value, revision, time FROM records")
+        rows = self._connection.execute("SELECT key, value, revision, time FROM records")
         return [KeyValueEntry(*row) for row in rows]
 
 
-class KeptRecords(RecordReader):
+class RecordCache(RecordReader):
     """Read-write access to the file. Outside a transaction, `put` takes effect immediately.
 
     A record in a corrupt part of the file appears to be missing until `check` finds the damage.
@@ -78,7 +78,7 @@ class KeptRecords(RecordReader):
         self._write.executescript(_SCHEMA)
         super().__init__(path)
         # Run the queries that startup needs, so that corruption affecting them is detected now.
-        self.urgent()
+        self.urgent_keys()
         len(self)
 
     def close(self) -> None:
@@ -90,33 +90,33 @@ class KeptRecords(RecordReader):
         try:
             return super().get(key)
         except sqlite3.DatabaseError as error:
-            if not is_damage(error):
+            if not is_corruption(error):
                 raise
             return None
 
     def __len__(self) -> int:
         """Return the number of records."""
-        return int(self._read.execute("SELECT count(*) FROM records").fetchone()[0])
+        return int(self._connection.execute("SELECT count(*) FROM records").fetchone()[0])
 
     @property
     def known(self) -> tuple[str, int]:
         """The bucket's identity, and the revision up to which the file is complete."""
-        identity, revision = self._read.execute("SELECT identity, revision FROM bucket").fetchone()
+        identity, revision = self._connection.execute("SELECT identity, revision FROM bucket").fetchone()
         return identity, revision
 
-    def reached(self, identity: str, revision: int) -> None:
+    def set_position(self, identity: str, revision: int) -> None:
         """Store the bucket's identity and the revision up to which the file is complete."""
         self._write.execute("UPDATE bucket SET identity = ?, revision = ?", (identity, revision))
 
-    def urgent(self) -> list[str]:
+    def urgent_keys(self) -> list[str]:
         """Return all keys except those of certificates with no order in progress."""
-        question = """SELECT key FROM records WHERE instr(value, '"holder":""') = 0"""
-        return [key for (key,) in self._read.execute(question)]
+        query = """SELECT key FROM records WHERE instr(value, '"holder":""') = 0"""
+        return [key for (key,) in self._connection.execute(query)]
 
     def latest(self, key: str) -> int:
         """Return a record's revision, including uncommitted writes, or 0 if it does not exist."""
-        question = "SELECT revision FROM records WHERE key = ?"
-        row = self._write.execute(question, (key,)).fetchone()
+        query = "SELECT revision FROM records WHERE key = ?"
+        row = self._write.execute(query, (key,)).fetchone()
         return 0 if row is None else int(row[0])
 
     def put(self, entry: KeyValueEntry) -> None:
@@ -136,7 +136,7 @@ class KeptRecords(RecordReader):
         if self._write.in_transaction:
             self._write.execute("COMMIT" if keep else "ROLLBACK")
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """Reset a corrupt file in place, so that other processes can keep it open."""
         self.end(keep=False)
         with contextlib.closing(sqlite3.connect(":memory:")) as empty:
@@ -147,19 +147,19 @@ class KeptRecords(RecordReader):
 
     def check(self) -> None:
         """Scan the whole file, and raise sqlite3.DatabaseError if it is corrupt."""
-        (found,) = self._column("PRAGMA quick_check(1)")
-        if found != "ok":
-            raise sqlite3.DatabaseError(found.splitlines()[-1])
+        (result,) = self._column("PRAGMA quick_check(1)")
+        if result != "ok":
+            raise sqlite3.DatabaseError(result.splitlines()[-1])
 
-    def others(self, seen: Collection[str] = ()) -> list[str]:
+    def keys_except(self, seen: Collection[str] = ()) -> list[str]:
         """Return all keys that are not in `seen`."""
         return [key for key in self._column("SELECT key FROM records") if key not in seen]
 
-    def unstored(self) -> list[str]:
+    def unstored_keys(self) -> list[str]:
         """Return the keys of records that are missing from the bucket, marked by revision 0."""
         return self._column("SELECT key FROM records WHERE revision = 0")
 
-    def with_text(self, text: str) -> list[str]:
+    def keys_containing(self, text: str) -> list[str]:
         """Return the keys of all records whose value contains this text."""
         return self._column("SELECT key FROM records WHERE instr(value, ?)", text.encode())
 
@@ -168,7 +168,7 @@ class KeptRecords(RecordReader):
         with contextlib.closing(connect(self.path)) as database:
             return [value for (value,) in database.execute(query, parameters)]
 
-    def tidy(self) -> None:
+    def checkpoint(self) -> None:
         """Checkpoint the write-ahead log into the database file and sync it to disk."""
         with contextlib.closing(connect(self.path)) as database:
             database.execute("PRAGMA busy_timeout = 0")

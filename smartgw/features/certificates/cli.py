@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.client import GATEWAY, WHERE, action, connect, segment
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, action, connect, segment
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result, table
 from smartgw.cli.parser import Command, argument
@@ -14,7 +14,7 @@ from smartgw.cli.suggest import did_you_mean
 EXAMPLES = f"""\
 Gateways order and renew certificates automatically from the CAs listed in acme.directories.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw certs
   smartgw certs show shop.example.com    status, last error and next attempt
@@ -37,7 +37,7 @@ def run(args: argparse.Namespace) -> int:
             api.post(f"{path}/renew")
             text = f"Renewal requested. To check its progress, run: smartgw certs show {args.name}"
         else:
-            files = {"certificate": _text(args.certificate), "key": _text(args.key)}
+            files = {"certificate": _read_pem(args.certificate), "key": _read_pem(args.key)}
             api.put(path, files)
             text = (
                 f"Uploaded the certificate for {args.name}. All gateways will serve it within "
@@ -45,14 +45,14 @@ def run(args: argparse.Namespace) -> int:
             )
         return print_result(args, {"name": args.name, "action": args.action}, [text])
     path = root_path(args.name) if args.action == "root" and args.name else _PATH
-    found = api.get(path)
+    response = api.get(path)
     if args.action == "show":
-        found = _one(found["certificates"], args.name)
-    elif args.action == "root" and args.name and not found["roots"]:
+        response = _find_certificate(response["certificates"], args.name)
+    elif args.action == "root" and args.name and not response["roots"]:
         raise CommandError(
             f"no private root certificate exists for {args.name}; see: smartgw certs"
         )
-    return print_result(args, found, _lines(args.action, found))
+    return print_result(args, response, _lines(args.action, response))
 
 
 def root_path(name: str) -> str:
@@ -60,58 +60,58 @@ def root_path(name: str) -> str:
     return f"{_PATH}?root_of={segment(name)}"
 
 
-def _text(path: Path) -> str:
+def _read_pem(path: Path) -> str:
     try:
         return path.read_text(encoding="ascii")
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot read {path}: {error}") from None
 
 
-def _lines(action: str, found: Mapping[str, Any]) -> Iterator[str]:
+def _lines(action: str, response: Mapping[str, Any]) -> Iterator[str]:
     match action:
         case "root":
-            if not found["roots"]:
-                remedy = 'write directories = ["local"] under [acme], or name a HOSTNAME'
-                raise CommandError(f"the base domains have no private root certificate; {remedy}")
-            yield from "".join(found["roots"].values()).splitlines()
+            if not response["roots"]:
+                hint = 'write directories = ["local"] under [acme], or name a HOSTNAME'
+                raise CommandError(f"the base domains have no private root certificate; {hint}")
+            yield from "".join(response["roots"].values()).splitlines()
         case "account":
-            yield from map("  ".join, sorted(found["accounts"].items()))
+            yield from map("  ".join, sorted(response["accounts"].items()))
         case "show":
-            yield from _told(found)
+            yield from _detail_lines(response)
         case _:
-            rows = [_row(one) for one in found["certificates"]]
+            rows = [_row(certificate) for certificate in response["certificates"]]
             yield from table([["NAME", "STATE", "EXPIRES", "NEXT ORDER", "REASON"], *rows])
-            if (left := found.get("second_key_secrets")) is not None:
-                yield f"\n{left or 'no'} secrets need encryption.secondary_key_file"
+            if (remaining := response.get("second_key_secrets")) is not None:
+                yield f"\n{remaining or 'no'} secrets need encryption.secondary_key_file"
 
 
-def _one(certificates: Sequence[Mapping[str, Any]], name: str) -> Mapping[str, Any]:
-    for one in certificates:
-        if name.lower() in (one["name"], *one["names"]):
-            return one
-    there = [str(one["name"]) for one in certificates]
-    raise CommandError(f"there is no managed certificate for {name}{did_you_mean(name, there)}")
+def _find_certificate(certificates: Sequence[Mapping[str, Any]], name: str) -> Mapping[str, Any]:
+    for certificate in certificates:
+        if name.lower() in (certificate["name"], *certificate["names"]):
+            return certificate
+    known_names = [str(certificate["name"]) for certificate in certificates]
+    raise CommandError(f"there is no managed certificate for {name}{did_you_mean(name, known_names)}")
 
 
-def _row(one: Mapping[str, Any]) -> list[str]:
+def _row(certificate: Mapping[str, Any]) -> list[str]:
     return [
-        str(one[key] or "-") for key in ("name", "state", "not_after", "next_order_at", "reason")
+        str(certificate[key] or "-") for key in ("name", "state", "not_after", "next_order_at", "reason")
     ]
 
 
-def _told(one: Mapping[str, Any]) -> Iterator[str]:
+def _detail_lines(certificate: Mapping[str, Any]) -> Iterator[str]:
     for label, value in (
-        ("hostnames", ", ".join(one["names"])),
-        ("app", one["app_id"]),
-        ("state", one["state"]),
-        ("source", "uploaded" if one["uploaded"] else None),
-        ("expires", one["not_after"]),
-        ("next order", one["next_order_at"]),
-        ("ordered by", one["gateway"]),
-        ("failures", one["failures"]),
-        ("reason", one["reason"]),
-        ("since", one["since"]),
-        ("fix", one["hint"]),
+        ("hostnames", ", ".join(certificate["names"])),
+        ("app", certificate["app_id"]),
+        ("state", certificate["state"]),
+        ("source", "uploaded" if certificate["uploaded"] else None),
+        ("expires", certificate["not_after"]),
+        ("next order", certificate["next_order_at"]),
+        ("ordered by", certificate["gateway"]),
+        ("failures", certificate["failures"]),
+        ("reason", certificate["reason"]),
+        ("since", certificate["since"]),
+        ("fix", certificate["hint"]),
     ):
         if value:
             yield f"{label:<12}{value}"
@@ -119,7 +119,7 @@ def _told(one: Mapping[str, Any]) -> Iterator[str]:
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     actions={
         "list": action("list certificates"),

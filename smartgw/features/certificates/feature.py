@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from smartgw.base.telemetry.metrics import Family
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.base.vault import make_vault
-from smartgw.control.api.operations import Bound
+from smartgw.base.telemetry.problem import Finding
+from smartgw.base.vault import load_encryptor
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.certificates.api import CertificateControl
@@ -18,11 +18,11 @@ from smartgw.features.certificates.problems import CERTIFICATE_MISSING
 from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.probes.feature import ProbesFeature
-from smartgw.state.bus import bucket_faults
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.bus import bucket_findings
+from smartgw.state.desired import ConfigState, StateDiff
 
 if TYPE_CHECKING:
-    from smartgw.features.certificates.service import OrderedCertificates
+    from smartgw.features.certificates.service import CertificateService
     from smartgw_certs.pending import PendingOrder
 
 
@@ -41,7 +41,7 @@ class CertificatesFeature(Feature):
     data = "smartgw.features.certificates.data.extension"
     problems = (CERTIFICATE_EXPIRING, CERTIFICATE_MISSING)
 
-    service: "OrderedCertificates | None" = None
+    service: "CertificateService | None" = None
     """None unless both an ACME directory and an HTTPS listener are configured."""
 
     def __init__(self, context: Context) -> None:
@@ -51,7 +51,7 @@ class CertificatesFeature(Feature):
         probes = context.feature(ProbesFeature)
         probes.https_port = lambda: context.settings.section(CertsConfig).redirect_port
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return CertificateControl(lambda: self.service, self.context.audit).bounds
 
     async def load(self) -> None:
@@ -62,9 +62,9 @@ class CertificatesFeature(Feature):
         if self.service is not None:
             await self.service.start()
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if self.service is not None:
-            self.service.follow(state, changed)
+            self.service.apply(state, changed)
 
     async def reload(self) -> None:
         """Start, reconfigure or stop ordering. Existing certificates stay in use."""
@@ -72,9 +72,9 @@ class CertificatesFeature(Feature):
             await self.stop()
         elif self.service is not None:
             self.service.scheduler.configure()
-        elif (state := self.context.desired) is not None:
+        elif (state := self.context.state) is not None:
             await self.load()
-            self.apply(state, state.whole())
+            self.apply(state, state.full_diff())
             await self.start()
 
     async def release_files(self) -> None:
@@ -88,9 +88,9 @@ class CertificatesFeature(Feature):
         if service is not None:
             await service.stop()
 
-    def faults(self) -> Iterable[PartFault]:
+    def findings(self) -> Iterable[Finding]:
         service = self.service
-        return () if service is None else bucket_faults(self.context.bus, service.faults())
+        return () if service is None else bucket_findings(self.context.nats_client, service.faults())
 
     async def status(self) -> Mapping[str, Any]:
         return {"certificates": None if self.service is None else self.service.status()}
@@ -103,30 +103,30 @@ class CertificatesFeature(Feature):
         settings = self.context.settings
         return bool(settings.listen.https and settings.section(AcmeConfig).directories)
 
-    def _make_service(self) -> "OrderedCertificates":
+    def _make_service(self) -> "CertificateService":
         # Imported lazily, because the `acme` package uses a lot of memory.
-        from smartgw.features.certificates.service import OrderedCertificates
+        from smartgw.features.certificates.service import CertificateService
 
         context = self.context
-        vault = make_vault(context.settings)
+        encryptor = load_encryptor(context.settings)
         shared = context.shared
-        served = context.data_plane.local.listeners.certificates
-        assert served is not None, "an HTTPS listener must be configured"
-        assert vault is not None, "an encryption key must be configured"
+        server_certificates = context.data_plane.local.listeners.certificates
+        assert server_certificates is not None, "an HTTPS listener must be configured"
+        assert encryptor is not None, "an encryption key must be configured"
         assert shared is not None, "a state bucket must be configured"
-        return OrderedCertificates(
+        return CertificateService(
             settings=lambda: context.settings,
-            vault=vault,
-            make_bus=partial(context.connect, "certificates"),
+            encryptor=encryptor,
+            make_nats=partial(context.connect, "certificates"),
             nameserver=lambda: context.feature(DnsFeature).nameserver,
-            desired=lambda: shared.source.desired,
-            brought=lambda: served.from_files,
+            state=lambda: shared.source.state,
+            uploaded=lambda: server_certificates.from_files,
             serve=self._serve,
-            shown=partial(context.data_plane.delivered, ORDERS),
+            sync_barrier=partial(context.data_plane.delivered, ORDERS),
         )
 
     def _serve(self, records: Path, changes: "Mapping[str, PendingOrder | None]") -> None:
         self.context.data_plane.publish(RECORDS_FILE, records)
         self.context.data_plane.publish(ORDERS, changes)
         if (probes := self.context.feature(ProbesFeature).service) is not None:
-            probes.ordered(changes)
+            probes.orders_changed(changes)

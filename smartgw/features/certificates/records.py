@@ -28,16 +28,16 @@ def must_survive(entry: KeyValueEntry, now: float) -> bool:
 
 def with_certificate_of(entry: KeyValueEntry, source: KeyValueEntry) -> KeyValueEntry:
     """Return `entry` with its certificate replaced by that of `source`. Both must be valid."""
-    kept = CertificateRecord.decode(source.key, source.value or b"")
+    source_record = CertificateRecord.decode(source.key, source.value or b"")
     merged = replace(
         CertificateRecord.decode(entry.key, entry.value or b""),
-        chain=kept.chain,
-        key=kept.key,
-        id=kept.id,
-        not_before=kept.not_before,
-        not_after=kept.not_after,
-        authority=kept.authority,
-        window=kept.window,
-        by_operator=kept.by_operator,
+        chain=source_record.chain,
+        key=source_record.key,
+        id=source_record.id,
+        not_before=source_record.not_before,
+        not_after=source_record.not_after,
+        authority=source_record.authority,
+        window=source_record.window,
+        by_operator=source_record.by_operator,
     )
     return replace(entry, value=merged.encode())

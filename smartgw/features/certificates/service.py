@@ -18,37 +18,37 @@ from smartgw.base.os.scratch import ScratchFolder
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.metrics import Family
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.base.vault import Locked, Vault
-from smartgw.features.certificates.acme.attempt import Orderer, OwnLook
-from smartgw.features.certificates.acme.authorities import Authorities
-from smartgw.features.certificates.acme.dns_challenge import DnsProofs
+from smartgw.base.telemetry.problem import Finding
+from smartgw.base.vault import DecryptionError, Encryptor
+from smartgw.features.certificates.acme.attempt import Orderer, PreflightChecks
+from smartgw.features.certificates.acme.authorities import CaAccounts
+from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
 from smartgw.features.certificates.acme.inventory import CertificateInventory
 from smartgw.features.certificates.acme.orders import OrderRunner
-from smartgw.features.certificates.acme.propagation import Witness, Witnesses
+from smartgw.features.certificates.acme.propagation import GatewayReport, PropagationTracker
 from smartgw.features.certificates.acme.scheduler import OrderScheduler, RenewalWindows
 from smartgw.features.certificates.bucket import RecordBucket
-from smartgw.features.certificates.bucket_file import FILE, KeptRecords
-from smartgw.features.certificates.data.cache import SleepingCertificates
+from smartgw.features.certificates.bucket_file import FILE, RecordCache
+from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.records import decode, encode
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.status import CertificateStatus
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.buckets import BucketKind
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.problems import DISK_FULL
-from smartgw.state.service import MakeBus
+from smartgw.state.service import NatsFactory
 from smartgw_certs.choice import Certificate
 from smartgw_certs.pending import PendingOrder
-from smartgw_dns.authority import Authority
+from smartgw_dns.authority import NameServerClient
 from smartgw_dns.update import UpdatedZone
 from smartgw_hosts.protocol import addresses
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-_EVERY: Final = 5.0
-_SHARE: Final = 50.0
+_SCAN_SECONDS: Final = 5.0
+_PAUSE_FACTOR: Final = 50.0
 """The pause between scans, as a multiple of the last scan's duration."""
 
 _log = logging.getLogger(__name__)
@@ -62,58 +62,58 @@ class KeyRotation:
             second key, or while gateways encrypt with different keys.
     """
 
-    def __init__(self, bucket: RecordBucket, vault: Vault, witnesses: Witnesses) -> None:
-        self.left: int | None = None
+    def __init__(self, bucket: RecordBucket, encryptor: Encryptor, propagation: PropagationTracker) -> None:
+        self.remaining: int | None = None
         self._bucket = bucket
-        self._vault = vault
-        self._witnesses = witnesses
+        self._encryptor = encryptor
+        self._propagation = propagation
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start re-encrypting if a second key is configured."""
-        if self._vault.second is not None:
-            self._task = asyncio.create_task(self._run(self._vault.second), name="key rotation")
+        if self._encryptor.second is not None:
+            self._task = asyncio.create_task(self._run(self._encryptor.second), name="key rotation")
 
     async def stop(self) -> None:
         """Stop re-encrypting. Another gateway continues the work."""
-        await end(self._task)
+        await cancel_and_wait(self._task)
 
-    async def _run(self, second: str) -> None:
-        took = 0.0
+    async def _run(self, second_key_id: str) -> None:
+        elapsed = 0.0
         while True:
-            await asyncio.sleep(max(_EVERY, _SHARE * took))
-            if not self._bucket.loaded or self._witnesses.seal_otherwise():
-                self.left = None
+            await asyncio.sleep(max(_SCAN_SECONDS, _PAUSE_FACTOR * elapsed))
+            if not self._bucket.loaded or self._propagation.keys_differ():
+                self.remaining = None
                 continue
-            began = time.monotonic()
+            start = time.monotonic()
             try:
-                keys = await asyncio.to_thread(self._bucket.records.with_text, f'"key":"{second}')
+                keys = await asyncio.to_thread(self._bucket.records.keys_containing, f'"key":"{second_key_id}')
             except sqlite3.Error as error:
                 _log.error("certificates: cannot rotate the encryption key: %s", error)
                 continue
-            took = time.monotonic() - began
-            if not keys and self.left != 0:
+            elapsed = time.monotonic() - start
+            if not keys and self.remaining != 0:
                 _log.info("certificates: no secret needs encryption.secondary_key_file")
-            self.left = len(keys)
-            for key in filter(self._witnesses.is_ours, keys):
-                with contextlib.suppress(Conflict, StateUnavailable, Locked, ValueError):
-                    await self._seal(key)
+            self.remaining = len(keys)
+            for key in filter(self._propagation.is_assigned, keys):
+                with contextlib.suppress(Conflict, StateUnavailable, DecryptionError, ValueError):
+                    await self._reencrypt(key)
 
-    async def _seal(self, key: str) -> None:
+    async def _reencrypt(self, key: str) -> None:
         entry = self._bucket.records.get(key)
-        members = {} if entry is None else decode(entry.value or b"")
+        fields = {} if entry is None else decode(entry.value or b"")
         # Skip records with an order in progress, because a write would break its lease.
-        if entry is not None and not members.get("holder"):
-            secret = self._vault.open(key, str(members["key"]))
-            members["key"] = self._vault.seal(key, secret)
-            await self._bucket.write(key, encode(members), entry.revision)
+        if entry is not None and not fields.get("holder"):
+            secret = self._encryptor.open(key, str(fields["key"]))
+            fields["key"] = self._encryptor.seal(key, secret)
+            await self._bucket.write(key, encode(fields), entry.revision)
 
 
-_SELDOM: Final = 12
+_RESYNC_FACTOR: Final = 12
 """Certificate records are about 12 times as large as state records, so resync less often."""
 
 
-class OrderedCertificates:
+class CertificateService:
     """Orders, stores and renews the gateway's managed certificates.
 
     Args:
@@ -125,90 +125,90 @@ class OrderedCertificates:
     def __init__(
         self,
         settings: Callable[[], Settings],
-        vault: Vault,
-        make_bus: MakeBus,
+        encryptor: Encryptor,
+        make_nats: NatsFactory,
         nameserver: Callable[[], Nameserver],
-        desired: Callable[[], Desired],
-        brought: Callable[[], Sequence[Certificate]],
+        state: Callable[[], ConfigState],
+        uploaded: Callable[[], Sequence[Certificate]],
         serve: Callable[[Path, Mapping[str, PendingOrder | None]], None],
-        shown: Callable[[], Callable[[], bool]],
+        sync_barrier: Callable[[], Callable[[], bool]],
     ) -> None:
-        own = settings()
+        config = settings()
         self._scratch: ScratchFolder | None = None
-        self._unkept = ""
-        self._records = self._open(own.state.dir)
-        self._bus = make_bus(lambda connected: self._bucket.on_bus(connected))
+        self._persist_error = ""
+        self._records = self._open(config.state.dir)
+        self._nats = make_nats(lambda connected: self._bucket.on_bus(connected))
         self._bucket = RecordBucket(
-            self._bus,
-            inbox=f"_INBOX.smartgw.{own.cluster}.{own.gateway}",
-            name=BucketKind.CERTS.bucket(own.state.bucket),
-            replicas=own.state.replicas,
-            reconcile=_SELDOM * own.state.resync_interval,
+            self._nats,
+            inbox=f"_INBOX.smartgw.{config.cluster}.{config.gateway}",
+            name=BucketKind.CERTS.bucket(config.state.bucket),
+            replicas=config.state.replicas,
+            reconcile=_RESYNC_FACTOR * config.state.resync_interval,
             records=self._records,
             on_change=self._changed,
         )
-        self._sleeping = SleepingCertificates(self._records.path, vault)
-        judge = partial(addresses.public, networks=own.section(DomainsConfig).private_networks)
-        resolvers = [*map(split_host_port, own.section(DomainsConfig).resolvers)]
-        authority = Authority(lambda: nameserver().zones.catalog, resolvers, judge)
-        looks = OwnLook(authority, judge, lambda: settings().section(AcmeConfig).http_port)
-        self._witnesses = Witnesses(
+        self._cache = CertificateCache(self._records.path, encryptor)
+        check_address = partial(addresses.check_public_ip, networks=config.section(DomainsConfig).private_networks)
+        resolvers = [*map(split_host_port, config.section(DomainsConfig).resolvers)]
+        resolver = NameServerClient(lambda: nameserver().zones.catalog, resolvers, check_address)
+        preflight = PreflightChecks(resolver, check_address, lambda: settings().section(AcmeConfig).http_port)
+        self._propagation = PropagationTracker(
             self._bucket,
-            Witness(own.cluster, own.gateway, seals=vault.key_id),
-            shown,
-            looks.over_http,
+            GatewayReport(config.cluster, config.gateway, seals=encryptor.key_id),
+            sync_barrier,
+            preflight.check_http,
         )
-        proofs = DnsProofs(nameserver, authority, lambda: _updated(settings()))
-        authorities = Authorities(settings, self._bucket, vault, time.time)
-        orderer = Orderer(settings, authorities, vault, proofs, looks, self._witnesses, time.time)
-        self._windows = RenewalWindows(self._bucket, authorities, self._witnesses, time.time)
-        inventory = CertificateInventory(self._bucket, desired)
+        proofs = DnsChallengePublisher(nameserver, resolver, lambda: _external_zones(settings()))
+        accounts = CaAccounts(settings, self._bucket, encryptor, time.time)
+        orderer = Orderer(settings, accounts, encryptor, proofs, preflight, self._propagation, time.time)
+        self._windows = RenewalWindows(self._bucket, accounts, self._propagation, time.time)
+        inventory = CertificateInventory(self._bucket, state)
         self.runner = OrderRunner(
             settings,
             inventory,
-            vault=vault,
+            encryptor=encryptor,
             proofs=proofs,
             orderer=orderer,
-            cache=self._sleeping,
-            uploaded=brought,
+            cache=self._cache,
+            uploaded=uploaded,
         )
         self.scheduler = OrderScheduler(
             settings,
             inventory,
             self.runner,
-            witnesses=self._witnesses,
+            propagation=self._propagation,
             windows=self._windows,
             serve=partial(serve, self._records.path),
         )
-        self.view = CertificateStatus(inventory, self.runner, self._sleeping)
-        self.rotation = KeyRotation(self._bucket, vault, self._witnesses)
+        self.view = CertificateStatus(inventory, self.runner, self._cache)
+        self.rotation = KeyRotation(self._bucket, encryptor, self._propagation)
 
     async def start(self) -> None:
         """Start ordering certificates in the background."""
         self.scheduler.start()
         self.rotation.start()
-        self._witnesses.start()
+        self._propagation.start()
         self._windows.start()
         self._bucket.start()
-        await self._bus.start()
+        await self._nats.start()
 
-    def follow(self, desired: Desired, difference: StateDifference) -> None:
+    def apply(self, state: ConfigState, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
-        self.scheduler.follow(difference)
+        self.scheduler.apply(diff)
 
     async def hand_over(self) -> None:
         """Stop ordering and flush pending changes, so that the next generation can take over."""
         await self.scheduler.stop()
         await self.rotation.stop()
-        await self._witnesses.stop()
+        await self._propagation.stop()
         await self._windows.stop()
         await self._bucket.stop()
 
     async def stop(self) -> None:
         """Shut down. Another gateway takes over any order in progress."""
         await self.hand_over()
-        await self._bus.stop()
-        self._sleeping.close()
+        await self._nats.stop()
+        self._cache.close()
         self._records.close()
         if self._scratch is not None:
             self._scratch.remove()
@@ -221,39 +221,39 @@ class OrderedCertificates:
         """Return the metrics."""
         return self.scheduler.overview.families(time.time())
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield the current findings for certificates and their storage."""
         yield from self._bucket.faults()
         yield from self.view.faults()
-        if fault := self._unkept or self._bucket.unkept:
-            yield PartFault(DISK_FULL, {"why": f"the certificates {fault}"})
+        if reason := self._persist_error or self._bucket.persist_error:
+            yield Finding(DISK_FULL, {"why": f"the certificates {reason}"})
 
-    def _open(self, folder: Path | None) -> KeptRecords:
+    def _open(self, folder: Path | None) -> RecordCache:
         """Open the record file in `folder`, falling back to a temporary directory."""
         if folder is not None:
             try:
                 folder.mkdir(mode=0o700, exist_ok=True)
-                return KeptRecords(folder / FILE)
+                return RecordCache(folder / FILE)
             except OSError as error:
-                self._unkept = f"cannot be saved in {folder} ({error.strerror})"
+                self._persist_error = f"cannot be saved in {folder} ({error.strerror})"
         self._scratch = ScratchFolder()
-        return KeptRecords(self._scratch.path / FILE)
+        return RecordCache(self._scratch.path / FILE)
 
     def _changed(self, keys: Collection[str]) -> None:
         self.scheduler.changed(keys)
         if not keys:
             # The bucket is fully loaded, so other gateways can start waiting for this one.
-            self._witnesses.confirm(self._bucket.known[1])
+            self._propagation.confirm(self._bucket.position[1])
 
 
-def _updated(settings: Settings) -> list[UpdatedZone]:
+def _external_zones(settings: Settings) -> list[UpdatedZone]:
     """Return the external zones. Their keys are read on each call because they may change."""
     return [
         UpdatedZone(
-            one.zone.removesuffix("."),
-            split_host_port(one.server),
-            one.key_name,
-            one.key_file.read_text().strip(),
+            update.zone.removesuffix("."),
+            split_host_port(update.server),
+            update.key_name,
+            update.key_file.read_text().strip(),
         )
-        for one in settings.section(AcmeConfig).dns_updates
+        for update in settings.section(AcmeConfig).dns_updates
     ]

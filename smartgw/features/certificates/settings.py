@@ -24,12 +24,12 @@ from smartgw.base.settings.values import (
 def _check_certificate(path: str, table: Mapping[str, Any]) -> None:
     # Imported late: it takes 7 MiB, and most gateways have no certificate files.
     from smartgw.features.certificates.data.files import read_files
-    from smartgw_certs.checks import REMEDIES, CertificateRefused
+    from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused
 
     try:
-        read_files(Path(path), Path(str(table.get("key"))), out_of_date=True)
+        read_files(Path(path), Path(str(table.get("key"))), ignore_validity=True)
     except CertificateRefused as refused:
-        refuse(f"{shown(path)}: {refused}", REMEDIES[refused.fault])
+        refuse(f"{shown(path)}: {refused}", REJECTION_HINTS[refused.reason])
     except (OSError, ValueError):
         pass  # reported for the key's own setting
 

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from smartgw.base.hostnames import WILDCARD
 from smartgw.features.apps.queries import app_names, app_of_claim, get_app, is_internal_app
 from smartgw.features.apps.records import app_key
-from smartgw.features.domains.names import proven_at
+from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import DomainProof, delegation_target
 from smartgw.features.domains.records import DomainClaim
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired
-from smartgw_certs.admission import Way
+from smartgw.state.desired import ConfigState
+from smartgw_certs.admission import ChallengeType
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,18 +28,18 @@ class Site:
     """
 
     names: tuple[str, ...]
-    way: Way
+    challenge_type: ChallengeType
     app_id: str | None = None
-    shown_at: str | None = None
+    txt_name: str | None = None
 
 
 def own_sites(base_domains: Sequence[str], hostnames: Sequence[str]) -> Iterator[Site]:
     """Yield the sites for the base domains with their wildcards, and the gateway's hostnames."""
     for base in base_domains:
-        yield Site((base, f"{WILDCARD}{base}"), Way.DNS)
+        yield Site((base, f"{WILDCARD}{base}"), ChallengeType.DNS)
     for name in hostnames:
         if name.partition(".")[2] not in base_domains:
-            yield Site((name,), Way.HTTP)
+            yield Site((name,), ChallengeType.HTTP)
 
 
 class TenantSites:
@@ -50,34 +50,34 @@ class TenantSites:
 
     def __init__(self) -> None:
         self.sites: dict[str, Site] = {}
-        self._of: dict[str, tuple[str, ...]] = {}
+        self._names_by_key: dict[str, tuple[str, ...]] = {}
         self._claims: dict[str, dict[str, str]] = {}
 
-    def follow_domain(self, desired: Desired, key: str, base: str) -> Collection[str]:
+    def apply_domain(self, state: ConfigState, key: str, base: str) -> Collection[str]:
         """Apply a change to the domain claim with this record key."""
-        claim = desired.get(key, DomainClaim)
+        claim = state.get(key, DomainClaim)
         if claim is None or not claim.served:
             self._claims.get(app_of_claim(key), {}).pop(key, None)
             return self._put(key, [])
         self._claims.setdefault(claim.app_id, {})[key] = base
-        internal = is_internal_app(desired, claim.app_id)
-        return self._put(key, [] if internal else [_of_claim(claim, base)])
+        internal = is_internal_app(state, claim.app_id)
+        return self._put(key, [] if internal else [_site_for_claim(claim, base)])
 
-    def follow_app(self, desired: Desired, app_id: str) -> Collection[str]:
+    def apply_app(self, state: ConfigState, app_id: str) -> Collection[str]:
         """Apply a change to an app. Internal apps never appear in a certificate (14.3)."""
-        app = get_app(desired, app_id)
-        named = app is not None and not is_internal_app(desired, app_id)
-        hostnames = app_names(desired, app)[1] if app is not None and named else ()
-        vouched = [Site((name,), Way.HTTP, app_id) for name in hostnames]
-        changed = self._put(app_key(app_id), vouched)
+        app = get_app(state, app_id)
+        is_public = app is not None and not is_internal_app(state, app_id)
+        hostnames = app_names(state, app)[1] if app is not None and is_public else ()
+        sites = [Site((name,), ChallengeType.HTTP, app_id) for name in hostnames]
+        changed = self._put(app_key(app_id), sites)
         for key, base in [*self._claims.get(app_id, {}).items()]:
-            changed.update(self.follow_domain(desired, key, base))
+            changed.update(self.apply_domain(state, key, base))
         return changed
 
     def _put(self, key: str, sites: Sequence[Site]) -> set[str]:
-        before = self._of.pop(key, ())
+        previous = self._names_by_key.pop(key, ())
         names = {site.names[0]: site for site in sites}
-        changed = {name for name in before if name not in names}
+        changed = {name for name in previous if name not in names}
         for name in changed:
             self.sites.pop(name, None)
         for name, site in names.items():
@@ -85,21 +85,21 @@ class TenantSites:
                 self.sites[name] = site
                 changed.add(name)
         if names:
-            self._of[key] = tuple(names)
+            self._names_by_key[key] = tuple(names)
         return changed
 
 
-def is_retired(site: Site, desired: Desired) -> bool:
+def is_retired(site: Site, state: ConfigState) -> bool:
     """Return whether the site's app is retired or does not exist."""
     if site.app_id is None:
         return False
-    app = get_app(desired, site.app_id)
+    app = get_app(state, site.app_id)
     return app is None or app.state is AppState.RETIRED
 
 
-def _of_claim(claim: DomainClaim, base: str) -> Site:
+def _site_for_claim(claim: DomainClaim, base: str) -> Site:
     if claim.proof is DomainProof.DELEGATION:
         target = delegation_target(claim.token, base)
-        return Site((claim.domain,), Way.DNS, claim.app_id, target)
-    way = Way.DNS if claim.domain != proven_at(claim.domain) else Way.HTTP
-    return Site((claim.domain,), way, claim.app_id)
+        return Site((claim.domain,), ChallengeType.DNS, claim.app_id, target)
+    challenge_type = ChallengeType.DNS if claim.domain != proof_domain(claim.domain) else ChallengeType.HTTP
+    return Site((claim.domain,), challenge_type, claim.app_id)

@@ -11,38 +11,38 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from smartgw.base.telemetry.metrics import Family, gauge
-from smartgw.base.telemetry.problem import PartFault, Severity, Subject
+from smartgw.base.telemetry.problem import Finding, Severity, Subject
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
 from smartgw.features.certificates.acme.orders import OrderRunner
-from smartgw.features.certificates.data.cache import SleepingCertificates
-from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING, ends_in
+from smartgw.features.certificates.data.cache import CertificateCache
+from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING, describe_expiry
 from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING
-from smartgw.features.domains.proofs import ProofFault
+from smartgw.features.domains.proofs import ProofFailure
 from smartgw_certs.admission import Obstacle
 
 HINTS: Final = MappingProxyType(
     {
         Obstacle.OFF.value: "set acme.custom_domains = true",
-        Obstacle.NO_WAY.value: "host a zone that contains this domain's _acme-challenge record",
+        Obstacle.NO_CHALLENGE.value: "host a zone that contains this domain's _acme-challenge record",
         Obstacle.CAA.value: (
             "allow the CA in the domain's CAA records, and correct or remove any accounturi or "
             "validationmethods parameter"
         ),
-        ProofFault.HTTP_UNREACHABLE.value: (
+        ProofFailure.HTTP_UNREACHABLE.value: (
             "forward port 80 of this address to a gateway, or remove the address from DNS; if it "
             "is unreachable only from the gateways, run `smartgw certs renew`"
         ),
-        ProofFault.HTTP_ANSWER.value: (
+        ProofFailure.HTTP_ANSWER.value: (
             "a different server answers at this address; remove the address from DNS"
         ),
-        ProofFault.ADDRESS_REFUSED.value: (
+        ProofFailure.ADDRESS_REFUSED.value: (
             "the domain resolves to a private address; fix its DNS records"
         ),
-        ProofFault.NO_ANSWER.value: (
+        ProofFailure.NO_ANSWER.value: (
             "the domain's name servers do not respond; check that they are running"
         ),
-        ProofFault.NOT_EVERYWHERE.value: (
+        ProofFailure.NOT_PROPAGATED.value: (
             "make sure that all of the zone's name servers are in sync with the primary"
         ),
         "dns_update": "allow the key in acme.dns_updates to change TXT records on this server",
@@ -58,9 +58,9 @@ def hint(reason: str) -> str | None:
     return HINTS.get(reason.partition(":")[0])
 
 
-SHOWN: Final = 3
+MAX_MISSING_LISTED: Final = 3
 """The maximum number of missing certificates listed in the status."""
-_MOST_STALE: Final = 1_000
+_MAX_STALE: Final = 1_000
 
 
 class CertificateState(StrEnum):
@@ -81,21 +81,21 @@ def state_of(record: CertificateRecord, now: float) -> CertificateState:
     return CertificateState.FAILING if record.reason else CertificateState.VALID
 
 
-class Overview:
+class CertificateOverview:
     """Counts certificates by state and tracks the earliest expiry."""
 
     def __init__(self) -> None:
         self._names: dict[str, tuple[CertificateState, int]] = {}
         self._counts = Counter[CertificateState]()
         self._missing: dict[str, None] = {}
-        self._ends: list[tuple[int, str]] = []
+        self._expiries: list[tuple[int, str]] = []
 
-    def note(self, name: str, record: CertificateRecord | None, now: float) -> None:
+    def update(self, name: str, record: CertificateRecord | None, now: float) -> None:
         """Record a name's current state, or remove the name if `record` is None."""
-        before = self._names.pop(name, None)
+        previous = self._names.pop(name, None)
         self._missing.pop(name, None)
-        if before is not None:
-            self._counts[before[0]] -= 1
+        if previous is not None:
+            self._counts[previous[0]] -= 1
         if record is None:
             return
         state = state_of(record, now)
@@ -103,23 +103,23 @@ class Overview:
         self._counts[state] += 1
         if not record.chain or record.not_after <= now:
             self._missing[name] = None
-        elif before is None or before[1] != record.not_after:
-            heapq.heappush(self._ends, (record.not_after, name))
-            if len(self._ends) > 2 * len(self._names) + _MOST_STALE:
-                self._ends = [(end, name) for name, (_, end) in self._names.items() if end > now]
-                heapq.heapify(self._ends)
+        elif previous is None or previous[1] != record.not_after:
+            heapq.heappush(self._expiries, (record.not_after, name))
+            if len(self._expiries) > 2 * len(self._names) + _MAX_STALE:
+                self._expiries = [(end, name) for name, (_, end) in self._names.items() if end > now]
+                heapq.heapify(self._expiries)
 
     def seconds_left(self, now: float) -> float | None:
         """Return the seconds until the earliest expiry, or None if there is no
         valid certificate.
         """
-        while self._ends:
-            end, name = self._ends[0]
-            state, known = self._names.get(name, (None, 0))
-            if known == end and end > now:
+        while self._expiries:
+            end, name = self._expiries[0]
+            state, current_expiry = self._names.get(name, (None, 0))
+            if current_expiry == end and end > now:
                 return end - now
-            heapq.heappop(self._ends)
-            if known == end and state is not None:
+            heapq.heappop(self._expiries)
+            if current_expiry == end and state is not None:
                 # The certificate expired without being renewed.
                 self._counts[state] -= 1
                 self._counts[CertificateState.MISSING] += 1
@@ -129,31 +129,31 @@ class Overview:
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the certificates section of the gateway status."""
-        left = self.seconds_left(now)
+        remaining = self.seconds_left(now)
         return {
             "states": {state.value: self._counts[state] for state in CertificateState},
-            "seconds_left": None if left is None else int(left),
-            "missing": [name for name, _ in zip(self._missing, range(SHOWN), strict=False)],
+            "seconds_left": None if remaining is None else int(remaining),
+            "missing": [name for name, _ in zip(self._missing, range(MAX_MISSING_LISTED), strict=False)],
         }
 
     def families(self, now: float) -> Iterable[Family]:
         """Return the metrics."""
-        left = self.seconds_left(now)
+        remaining = self.seconds_left(now)
         yield Family(
             "smartgw_certificates",
             "Gateway certificates by state.",
             "gauge",
             {(("state", state.value),): self._counts[state] for state in CertificateState},
         )
-        if left is not None:
+        if remaining is not None:
             yield gauge(
                 "smartgw_certificate_expiry_seconds",
                 "Seconds until the earliest certificate expiration.",
-                left,
+                remaining,
             )
 
 
-_BATCH: Final = 50
+_BATCH_SIZE: Final = 50
 _EXPIRING_DIVISOR: Final = 6
 """A certificate is reported as expiring in the last sixth of its lifetime."""
 
@@ -162,50 +162,50 @@ class CertificateStatus:
     """A read-only view of the certificates and their orders."""
 
     def __init__(
-        self, inventory: CertificateInventory, runner: OrderRunner, cache: SleepingCertificates
+        self, inventory: CertificateInventory, runner: OrderRunner, cache: CertificateCache
     ) -> None:
         self._inventory = inventory
         self._runner = runner
         self._cache = cache
 
-    async def listed(self) -> list[dict[str, Any]]:
+    async def list_all(self) -> list[dict[str, Any]]:
         """Return all existing and planned certificates, sorted by name."""
         names = {*self._inventory.own, *self._inventory.tenants.sites, *self._inventory.planned}
         entries = []
         for number, name in enumerate(sorted(names)):
             entries.append(self._describe(name))
-            if number % _BATCH == 0:
+            if number % _BATCH_SIZE == 0:
                 await asyncio.sleep(0)
         return entries
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield the findings for the certificates of the gateway's own hostnames."""
         now = time.time()
-        pause = self._runner.pause_of(PLATFORM)
-        general = self._cache.locked or self._inventory.bucket.fault
-        if not general and pause.until > now:
-            general = f"all orders are paused until {_format_time(pause.until)}: {pause.reason}"
+        pause = self._runner.last_pause(PLATFORM)
+        global_reason = self._cache.decrypt_error or self._inventory.bucket.fault
+        if not global_reason and pause.until > now:
+            global_reason = f"all orders are paused until {_format_time(pause.until)}: {pause.reason}"
         for name in self._inventory.own:
             if self._inventory.obstacles.get(name) is Obstacle.COVERED:
                 continue
             stored = self._inventory.get(name)
-            left = stored.record.not_after - now
-            reason = general or self._reason(name, stored.record)
-            why = f": {reason}" if reason else ""
+            remaining = stored.record.not_after - now
+            reason = global_reason or self._reason(name, stored.record)
+            detail = f": {reason}" if reason else ""
             if (next_at := self._inventory.planned.get(name, 0.0)) > now:
-                why += f"; next attempt at {_format_time(next_at)}"
-            facts = {"name": name, "why": why}
+                detail += f"; next attempt at {_format_time(next_at)}"
+            facts = {"name": name, "why": detail}
             subject = Subject("certificate", name)
-            if not stored.exists or not self._cache.of(name):
-                yield PartFault(CERTIFICATE_MISSING, facts, subject)
-            elif _EXPIRING_DIVISOR * left < stored.record.not_after - stored.record.not_before:
+            if not stored.exists or not self._cache.by_name(name):
+                yield Finding(CERTIFICATE_MISSING, facts, subject)
+            elif _EXPIRING_DIVISOR * remaining < stored.record.not_after - stored.record.not_before:
                 facts |= {
-                    "ends": ends_in(left),
-                    "effect": "No impact yet." if left > 0 else "Browsers refuse to connect.",
+                    "ends": describe_expiry(remaining),
+                    "effect": "No impact yet." if remaining > 0 else "Browsers refuse to connect.",
                     "next": "To see the reason and the next attempt, run: smartgw certs",
                 }
-                severity = Severity.CRITICAL if left <= 0 else None
-                yield PartFault(CERTIFICATE_EXPIRING, facts, subject, severity)
+                severity = Severity.CRITICAL if remaining <= 0 else None
+                yield Finding(CERTIFICATE_EXPIRING, facts, subject, severity)
 
     def _describe(self, name: str) -> dict[str, Any]:
         site = self._inventory.site(name)

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from smartgw.base.telemetry.metrics import Family
-from smartgw.control.api.operations import Bound
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.feature import AppsFeature
@@ -33,11 +33,11 @@ class ChangesFeature(Feature):
         super().__init__(context)
         self.gateways = GatewaysApi(context)
         self._deletions = Deletions(context)
-        if context.durable is not None:
-            context.durable.prerequisites.append(Inventories().disown)
+        if context.store is not None:
+            context.store.prerequisites.append(Inventories().disown)
         context.feature(AppsFeature).deletion_checks.append(self._deletions.check_app)
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         context = self.context
         apply = ApplyApi(
             context,

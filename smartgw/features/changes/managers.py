@@ -17,16 +17,16 @@ from typing import Final
 from smartgw.features.dns.records import (
     ID_BYTES,
     INVENTORY_ORIGIN,
-    MOST_CONTENT,
+    MAX_PART_BYTES,
     PARTS,
     ZonePart,
     is_inventory,
     part_key,
     part_name,
 )
-from smartgw.features.domains.lifecycle import OVER
+from smartgw.features.domains.lifecycle import ENDED_STATES
 from smartgw.features.domains.records import DomainClaim
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import Record
 
@@ -59,7 +59,7 @@ Assignments = Mapping[str, Manager | None]
 
 def is_live(record: object) -> bool:
     """Return whether a record exists from the user's perspective. Released claims don't."""
-    return record is not None and not (isinstance(record, DomainClaim) and record.state in OVER)
+    return record is not None and not (isinstance(record, DomainClaim) and record.state in ENDED_STATES)
 
 
 def read_inventory(record: object) -> dict[str, Manager]:
@@ -80,7 +80,7 @@ def _inventory(manager: Manager, keys: set[str]) -> Record | None:
     fields = {"manager": manager.name, "tenants": manager.tenants, "keys": sorted(keys)}
     text = json.dumps(fields, separators=(",", ":")).encode()
     content = zlib.compress(text)
-    if len(content) > MOST_CONTENT or len(text) > _MAX_INFLATED_BYTES:
+    if len(content) > MAX_PART_BYTES or len(text) > _MAX_INFLATED_BYTES:
         message = (
             f'Manager "{manager.name}" would have too many records ({len(keys):,}). '
             "Split the files between several managers."
@@ -93,15 +93,15 @@ class Inventories:
     """An index of all inventories, which `at` updates incrementally."""
 
     def __init__(self) -> None:
-        self._desired: Desired | None = None
+        self._desired: ConfigState | None = None
         self._managers: dict[str, Manager] = {}
         self._keys: dict[Manager, set[str]] = {}
 
-    def at(self, desired: Desired) -> "Inventories":
+    def at(self, desired: ConfigState) -> "Inventories":
         """Update the index to the given state and return `self`."""
         before = self._desired
         changed = (
-            desired.listed(PARTS) if before is None else desired.records.differing(before.records)
+            desired.listed(PARTS) if before is None else desired.records.changed_keys(before.records)
         )
         inventories = [*filter(is_inventory, changed)]
         for inventory in inventories:
@@ -126,9 +126,9 @@ class Inventories:
 
     def peers_of(self, manager: Manager) -> Iterator[Manager]:
         """Yield the other managers of the same tenants."""
-        return (one for one in self._keys if one.tenants == manager.tenants and one != manager)
+        return (other for other in self._keys if other.tenants == manager.tenants and other != manager)
 
-    def disown(self, desired: Desired, change: StateChange) -> StateChange:
+    def disown(self, desired: ConfigState, change: StateChange) -> StateChange:
         """Return the inventory updates that remove stale keys for records that a
         change recreates.
         """
@@ -158,11 +158,11 @@ class Inventories:
             if new is not None and old != new:
                 keys(new).add(key)
         return {
-            part_key(INVENTORY_ORIGIN, manager.part_name): _inventory(manager, its_keys)
-            for manager, its_keys in changed.items()
+            part_key(INVENTORY_ORIGIN, manager.part_name): _inventory(manager, manager_keys)
+            for manager, manager_keys in changed.items()
         }
 
 
-def created_keys(desired: Desired, change: Mapping[str, object]) -> list[str]:
+def created_keys(desired: ConfigState, change: Mapping[str, object]) -> list[str]:
     """Return the keys of the records that a change creates."""
     return [key for key, new in change.items() if is_live(new) and not is_live(desired.record(key))]

@@ -14,7 +14,7 @@ from smartgw.control.api.models import Model as Model
 from smartgw.control.api.models import Page as Page
 from smartgw.control.api.models import PageSize as PageSize
 from smartgw.control.api.models import Time as Time
-from smartgw.control.api.models import unix_of as unix_of
+from smartgw.control.api.models import parse_unix_time as unix_of
 from smartgw.control.api.operations import (
     Access,
     Call,
@@ -66,7 +66,7 @@ class ClusterListing(Model):
     clusters: list[ListedCluster]
 
 
-class OwnerOf(Model):
+class OwnerQuery(Model):
     """Query parameters for looking up an app's owner."""
 
     app: str = Field(min_length=1, max_length=256, description="The app's id.", examples=["shop"])
@@ -86,7 +86,7 @@ class ClustersApi(Endpoints, tag="discovery"):
 
     def __init__(self, directory: DirectoryFollower) -> None:
         self._directory = directory
-        self._made: tuple[ClusterList, bytes] | None = None
+        self._cached_response: tuple[ClusterList, bytes] | None = None
 
     @endpoint(
         "GET",
@@ -108,11 +108,11 @@ class ClustersApi(Endpoints, tag="discovery"):
         clusters, age = directory.view.clusters, directory.confirmed_ago
         if clusters is None or age is None:
             message = "no cluster list is available, so owners are unknown; try again"
-            raise ApiError(503, "directory_unknown", message, fields={"Retry-After": "5"})
-        if self._made is None or self._made[0] is not clusters:
-            self._made = clusters, clusters.text() + b"\n"
-        fields: Mapping[str, str] = {"Age": str(math.ceil(age))}
-        return web.Response(body=self._made[1], content_type="application/json", headers=fields)
+            raise ApiError(503, "directory_unknown", message, headers={"Retry-After": "5"})
+        if self._cached_response is None or self._cached_response[0] is not clusters:
+            self._cached_response = clusters, clusters.text() + b"\n"
+        headers: Mapping[str, str] = {"Age": str(math.ceil(age))}
+        return web.Response(body=self._cached_response[1], content_type="application/json", headers=headers)
 
     @endpoint(
         "GET",
@@ -120,7 +120,7 @@ class ClustersApi(Endpoints, tag="discovery"):
         ResponseSpec(200, "The owner, or null if it is unknown.", Owner),
         access=Access.OPEN,
     )
-    async def discover_owner(self, call: Call, query: OwnerOf) -> Reply:
+    async def discover_owner(self, call: Call, query: OwnerQuery) -> Reply:
         """Get an app's owner cluster.
 
         The owner serves the app whenever it can, and other clusters forward the app's requests to

@@ -7,17 +7,17 @@ from itertools import chain
 from pathlib import Path
 
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
-    ask,
+    send_api_request,
     connect,
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import abbreviate, complain, listing, plural, print_result, table
-from smartgw.cli.parser import Command, argument, check_cluster, checked
+from smartgw.cli.output import abbreviate, print_error, listing, plural, print_result, table
+from smartgw.cli.parser import Command, argument, check_cluster, argument_type
 from smartgw.cli.suggest import did_you_mean
 from smartgw.features.clusters.forecast import moves, share
 from smartgw_hosts.ownership.clusters import PATH, epoch, owner, sorted_ids
@@ -27,7 +27,7 @@ The list of clusters comes from a running gateway, unless you pass --clusters to
 forecast shows the fraction of all apps that would change owner, and lists the affected apps among
 the gateway's apps, the APP arguments and --apps-file.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw owner shop blog
   smartgw owner shop --clusters eu-1,us-1,us-2
@@ -36,12 +36,12 @@ examples:
 """
 
 MAX_ROWS = 60
-MAX_DOUBTED = 10
+MAX_TYPO_CHECKS = 10
 MAX_FILE_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class CountedClusters:
+class OwnerCandidates:
     """The clusters that can own apps.
 
     `mode` is the directory's mode, or None if the clusters came from the command line.
@@ -55,22 +55,22 @@ def run(args: argparse.Namespace) -> int:
     _check_usage(args)
     apps = [*args.apps, *_from_file(args.apps_file)]
     if args.clusters:
-        return _tell(args, apps, CountedClusters(args.clusters, None))
+        return _print_owners(args, apps, OwnerCandidates(args.clusters, None))
     api = connect(args)
     # Send all remaining requests to the gateway that responded.
-    gateway, clusters = _running(api)
-    _tell(args, [*apps, *(_known(gateway) if args.forecast else [])], clusters)
-    _doubt(args.apps, gateway)
-    return api.report_absent("owner")
+    gateway, clusters = _fetch_clusters(api)
+    _print_owners(args, [*apps, *(_known_apps(gateway) if args.forecast else [])], clusters)
+    _warn_about_typos(args.apps, gateway)
+    return api.report_unreachable("owner")
 
 
-def _tell(args: argparse.Namespace, apps: Sequence[str], clusters: CountedClusters) -> int:
+def _print_owners(args: argparse.Namespace, apps: Sequence[str], clusters: OwnerCandidates) -> int:
     if args.forecast:
-        return _tell_forecast(
-            args, list(dict.fromkeys(apps)), clusters.ids, _changed(args, clusters)
+        return _print_forecast(
+            args, list(dict.fromkeys(apps)), clusters.ids, _clusters_after_change(args, clusters)
         )
     owners = {app: owner(app, clusters.ids) for app in apps}
-    found = {
+    result = {
         "epoch": epoch(clusters.ids),
         "clusters": list(clusters.ids),
         "mode": clusters.mode,
@@ -78,76 +78,76 @@ def _tell(args: argparse.Namespace, apps: Sequence[str], clusters: CountedCluste
     }
     mode = "" if clusters.mode in (None, "fresh") else f" ({clusters.mode})"
     rows = table([("APP", "OWNER"), *owners.items()])
-    return print_result(args, found, chain([f"{_named(clusters.ids)}{mode}", ""], rows))
+    return print_result(args, result, chain([f"{_describe_clusters(clusters.ids)}{mode}", ""], rows))
 
 
-def _running(api: ApiClient) -> tuple[ApiEndpoint, CountedClusters]:
+def _fetch_clusters(api: ApiClient) -> tuple[ApiEndpoint, OwnerCandidates]:
     """Return the first gateway that responds, and its clusters."""
-    answer = api.request("GET", PATH)
+    response = api.request("GET", PATH)
     gateway = api.responder
-    if answer.status != 200:
+    if response.status != 200:
         raise CommandError(
-            f"{gateway.address}: {answer.error}; you can also pass the cluster IDs with "
+            f"{gateway.address}: {response.error}; you can also pass the cluster IDs with "
             "--clusters a,b,c"
         )
-    ids = [each["id"] for each in answer.body["clusters"] if each["state"] != "gone"]
+    ids = [cluster["id"] for cluster in response.body["clusters"] if cluster["state"] != "gone"]
     if not ids:
         raise CommandError(
             f"{gateway.address}: the list of clusters is empty, so no app has an owner"
         )
-    mode = ask(gateway, "GET", "/api/v3/discovery/owner?app=-").body["mode"]
-    return gateway, CountedClusters(sorted_ids(ids), mode)
+    mode = send_api_request(gateway, "GET", "/api/v3/discovery/owner?app=-").body["mode"]
+    return gateway, OwnerCandidates(sorted_ids(ids), mode)
 
 
-def _known(gateway: ApiEndpoint) -> list[str]:
+def _known_apps(gateway: ApiEndpoint) -> list[str]:
     """Return a gateway's first 1,000 apps, or an empty list if they cannot be read."""
     try:
         status = ApiClient(gateway).get("/api/v3/status")
         return [app["app_id"] for app in status["apps"]["items"]]
     except CommandError as error:
-        complain("smartgw owner", f"could not list the gateway's apps: {error}")
+        print_error("smartgw owner", f"could not list the gateway's apps: {error}")
         return []
 
 
-def _doubt(apps: Sequence[str], gateway: ApiEndpoint) -> None:
+def _warn_about_typos(apps: Sequence[str], gateway: ApiEndpoint) -> None:
     """Warn about unknown apps that may be typos. Any ID hashes to an owner."""
-    for app in apps[:MAX_DOUBTED]:
-        if ask(gateway, "GET", f"/api/v3/apps/{segment(app)}").status != 404:
+    for app in apps[:MAX_TYPO_CHECKS]:
+        if send_api_request(gateway, "GET", f"/api/v3/apps/{segment(app)}").status != 404:
             continue
-        there = {app for app, _ in ApiClient(gateway).app_hostnames()}
-        if app not in there and (meant := did_you_mean(app, there)):
-            complain("smartgw owner", f"unknown app {app}{meant}")
+        known_apps = {app for app, _ in ApiClient(gateway).app_hostnames()}
+        if app not in known_apps and (hint := did_you_mean(app, known_apps)):
+            print_error("smartgw owner", f"unknown app {app}{hint}")
 
 
 # ---- output ----
 
 
-def _tell_forecast(
+def _print_forecast(
     args: argparse.Namespace, apps: Sequence[str], before: Sequence[str], after: Sequence[str]
 ) -> int:
     moving = moves(apps, before, after)
-    of_all = share(before, after)
-    found = {
+    moved_share = share(before, after)
+    result = {
         "before": {"clusters": list(before), "epoch": epoch(before)},
         "after": {"clusters": list(after), "epoch": epoch(after)},
-        "share": round(of_all, 6),
+        "share": round(moved_share, 6),
         "known": len(apps),
         "moves": [
             {"app_id": m.app_id, "owner": m.owner, "next_owner": m.next_owner} for m in moving
         ],
     }
     lines = [
-        f"now    {_named(before)}",
-        f"after  {_named(after)}",
-        f"moves  {of_all:.1%} of all apps; {len(moving)} of the {plural(len(apps), 'apps')} known",
+        f"now    {_describe_clusters(before)}",
+        f"after  {_describe_clusters(after)}",
+        f"moves  {moved_share:.1%} of all apps; {len(moving)} of the {plural(len(apps), 'apps')} known",
     ]
     if moving:
         rows = [(move.app_id, move.owner, move.next_owner) for move in moving]
         lines += ["", *listing(("APP", "OWNER", "NEW OWNER"), rows, "", MAX_ROWS)]
-    return print_result(args, found, lines)
+    return print_result(args, result, lines)
 
 
-def _named(ids: Sequence[str]) -> str:
+def _describe_clusters(ids: Sequence[str]) -> str:
     return f"{plural(len(ids), 'clusters')}: {abbreviate(ids, 8)} · epoch {epoch(ids)}"
 
 
@@ -166,7 +166,7 @@ def _check_usage(args: argparse.Namespace) -> None:
         args.usage_error(f"{min(both)} cannot be both added and removed")
 
 
-def _changed(args: argparse.Namespace, before: CountedClusters) -> tuple[str, ...]:
+def _clusters_after_change(args: argparse.Namespace, before: OwnerCandidates) -> tuple[str, ...]:
     for added in args.add:
         if added in before.ids:
             raise CommandError(f"{added} is already one of the clusters")
@@ -204,10 +204,10 @@ def _text(value: str) -> str:
 
 
 def _ids(text: str) -> tuple[str, ...]:
-    found = [check_cluster(part.strip()) for part in text.split(",")]
-    if len(set(found)) < len(found):
+    ids = [check_cluster(part.strip()) for part in text.split(",")]
+    if len(set(ids)) < len(ids):
         raise ValueError(f"{text!a} lists a cluster twice")
-    return sorted_ids(found)
+    return sorted_ids(ids)
 
 
 COMMAND = Command(
@@ -217,7 +217,7 @@ COMMAND = Command(
         argument(
             "--clusters",
             metavar="ID,ID",
-            type=checked(_ids),
+            type=argument_type(_ids),
             help="use these active or draining clusters instead of querying a gateway",
         ),
         argument(
@@ -228,14 +228,14 @@ COMMAND = Command(
         argument(
             "--add",
             metavar="ID",
-            type=checked(_ids),
+            type=argument_type(_ids),
             default=(),
             help="comma-separated clusters to add in the forecast",
         ),
         argument(
             "--remove",
             metavar="ID",
-            type=checked(_ids),
+            type=argument_type(_ids),
             default=(),
             help="comma-separated clusters to remove in the forecast",
         ),
@@ -245,7 +245,7 @@ COMMAND = Command(
             type=Path,
             help="UTF-8 file with additional app IDs, one per line",
         ),
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=run,
 )

@@ -19,36 +19,36 @@ import aiohttp
 from smartgw.base.http_client import fetch
 from smartgw.base.settings.core import PeersConfig
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.features.clusters.problems import directory_faults
+from smartgw.base.telemetry.problem import Finding
+from smartgw.features.clusters.problems import directory_findings
 from smartgw.routing.clusters.view import (
-    FAULTS,
+    REJECTION_REASONS,
     ClusterView,
     Directory,
     Mode,
-    SourceFault,
+    SourceFailureReason,
 )
 from smartgw_hosts.file_watch import FileWatch
 from smartgw_hosts.ownership.clusters import (
     MAX_BYTES,
     PATH,
     ClusterList,
-    ClusterListFault,
+    ClusterListReason,
     ListRefused,
-    age_of,
+    parse_age,
     parse,
 )
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 TIMEOUT = 2.0
 """Seconds to wait for a validator's complete response."""
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class ReadSuccess:
     """A valid cluster list. `age` is the seconds since its origin confirmed it."""
 
     clusters: ClusterList
@@ -59,7 +59,7 @@ class Found:
 class Failure:
     """A failed read of a source, with a reason code and a human-readable message."""
 
-    reason: SourceFault | ClusterListFault
+    reason: SourceFailureReason | ClusterListReason
     text: str
 
 
@@ -69,7 +69,7 @@ class Source(Protocol):
     @property
     def name(self) -> str: ...
 
-    async def read(self) -> Found | Failure:
+    async def read(self) -> ReadSuccess | Failure:
         """Read the source once. While a file is unchanged, return the same `Failure` object."""
 
 
@@ -84,36 +84,36 @@ class ListFile:
         self.name = str(path)
         self._path = path
         self._watch = FileWatch(path)
-        self._still = False
-        self._found: Found | Failure | None = None
-        self._told: Found | Failure | None = None
+        self._is_stable = False
+        self._latest: ReadSuccess | Failure | None = None
+        self._reported: ReadSuccess | Failure | None = None
 
-    async def read(self) -> Found | Failure:
+    async def read(self) -> ReadSuccess | Failure:
         # Read in a thread so that a slow disk does not block traffic.
-        return await asyncio.to_thread(self._look)
+        return await asyncio.to_thread(self._poll_file)
 
-    def _look(self) -> Found | Failure:
-        changed = self._watch.changed() or self._found is None
-        if changed or not self._still:
+    def _poll_file(self) -> ReadSuccess | Failure:
+        changed = self._watch.changed() or self._latest is None
+        if changed or not self._is_stable:
             # Read twice, because two writes within one file system clock tick have the same
             # timestamp.
-            self._still = not changed
-            found = self._parsed()
-            if found != self._found:
-                self._found = found
-        assert self._found is not None
-        if self._told is None or self._still or isinstance(self._found, Found):
-            self._told = self._found
-        return self._told
+            self._is_stable = not changed
+            result = self._parse_file()
+            if result != self._latest:
+                self._latest = result
+        assert self._latest is not None
+        if self._reported is None or self._is_stable or isinstance(self._latest, ReadSuccess):
+            self._reported = self._latest
+        return self._reported
 
-    def _parsed(self) -> Found | Failure:
+    def _parse_file(self) -> ReadSuccess | Failure:
         try:
             with open(self._path, "rb") as file:
-                return Found(parse(file.read(MAX_BYTES + 1), by_hand=True), 0.0)
+                return ReadSuccess(parse(file.read(MAX_BYTES + 1), strict=True), 0.0)
         except OSError as error:
-            return Failure(SourceFault.UNREACHABLE, f"cannot be read: {error.strerror}")
+            return Failure(SourceFailureReason.UNREACHABLE, f"cannot be read: {error.strerror}")
         except ListRefused as error:
-            return Failure(error.fault, str(error))
+            return Failure(error.reason, str(error))
 
 
 class Validator:
@@ -125,38 +125,38 @@ class Validator:
         self._url = url if parts.path.strip("/") else f"{parts.scheme}://{parts.netloc}{PATH}"
         self._tls = tls
         self._resolver = CachingResolver()
-        self._read: tuple[bytes, ClusterList] = (b"", ClusterList(()))
+        self._cached: tuple[bytes, ClusterList] = (b"", ClusterList(()))
 
-    async def read(self) -> Found | Failure:
+    async def read(self) -> ReadSuccess | Failure:
         try:
             # Don't follow redirects, because only configured sources may define the clusters.
             status, data, age = await fetch(
-                self._url, self._resolver, most=MAX_BYTES, seconds=TIMEOUT, tls=self._tls
+                self._url, self._resolver, max_bytes=MAX_BYTES, seconds=TIMEOUT, tls=self._tls
             )
         except TimeoutError:
-            return Failure(SourceFault.TIMED_OUT, f"no complete response within {TIMEOUT:g} s")
+            return Failure(SourceFailureReason.TIMED_OUT, f"no complete response within {TIMEOUT:g} s")
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            said = error.strerror if isinstance(error, OSError) else None
-            text = said or str(error) or type(error).__name__
-            return Failure(SourceFault.UNREACHABLE, ascii(text[:200]).strip("'\""))
+            os_message = error.strerror if isinstance(error, OSError) else None
+            text = os_message or str(error) or type(error).__name__
+            return Failure(SourceFailureReason.UNREACHABLE, ascii(text[:200]).strip("'\""))
         if status != 200:
-            return Failure(SourceFault.STATUS, f"returned status {status}")
+            return Failure(SourceFailureReason.STATUS, f"returned status {status}")
         if len(data) > MAX_BYTES:
             return Failure(
-                ClusterListFault.TOO_LARGE, f"the response is larger than {MAX_BYTES} bytes"
+                ClusterListReason.TOO_LARGE, f"the response is larger than {MAX_BYTES} bytes"
             )
-        if data != self._read[0]:
+        if data != self._cached[0]:
             try:
                 # Parse in a thread, because a large list would block traffic for too long.
-                self._read = data, await asyncio.to_thread(parse, data)
+                self._cached = data, await asyncio.to_thread(parse, data)
             except ListRefused as error:
-                return Failure(error.fault, str(error))
-        return Found(self._read[1], age_of(age))
+                return Failure(error.reason, str(error))
+        return ReadSuccess(self._cached[1], parse_age(age))
 
 
-FILE_SECONDS = 0.5
+FILE_POLL_SECONDS = 0.5
 """Polling interval for a file, so that a change takes effect within a second."""
-AGAIN_SECONDS = 1.0
+MIN_POLL_SECONDS = 1.0
 """Minimum interval between polls, because unauthenticated requests can trigger `refresh`."""
 START_SECONDS = 5.0
 
@@ -183,15 +183,15 @@ class DirectoryFollower:
         self._directory: Directory | None = None
         self._sources: Sequence[Source] = ()
         self._source = ""
-        self._faults: dict[str, Failure] = {}
-        self._entered = dict.fromkeys(Mode, 0)
+        self._failures: dict[str, Failure] = {}
+        self._mode_transitions = dict.fromkeys(Mode, 0)
         self._log = RateLimitedLogger(60.0, _log)
         self._wake = asyncio.Event()
         self._polled = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        self._follow(settings)
+        self._apply_settings(settings)
         self.view = self._current()
-        self._entered[self.view.mode] = 1
+        self._mode_transitions[self.view.mode] = 1
 
     # ---- lifecycle ----
 
@@ -212,13 +212,13 @@ class DirectoryFollower:
                 )
 
     async def stop(self) -> None:
-        await end(*self._tasks)
+        await cancel_and_wait(*self._tasks)
 
     def configure(self, settings: PeersConfig) -> None:
         """Apply new settings. The current list stays active until a new one is read."""
         if settings != self._settings:
-            self._follow(settings)
-            self._tell()
+            self._apply_settings(settings)
+            self._publish_view()
             self._wake.set()
 
     def refresh(self) -> None:
@@ -235,13 +235,13 @@ class DirectoryFollower:
             return None
         return max(0.0, time.monotonic() - directory.confirmed)
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield the current findings."""
-        source, why = self._source, ""
-        if self._faults:
-            source, failure = next(iter(self._faults.items()))
-            why = f"{source}: {failure.text}"
-        yield from directory_faults(self.view, self._own_key, source, why)
+        source, error = self._source, ""
+        if self._failures:
+            source, failure = next(iter(self._failures.items()))
+            error = f"{source}: {failure.text}"
+        yield from directory_findings(self.view, self._own_key, source, error)
 
     def status(self) -> dict[str, Any]:
         """Return the `peers` section of the gateway status."""
@@ -265,7 +265,7 @@ class DirectoryFollower:
                 for cluster in listed
             ],
             "refused": {reason.value: count for reason, count in refused.items() if count},
-            "errors": {name: fault.text for name, fault in self._faults.items()},
+            "errors": {name: failure.text for name, failure in self._failures.items()},
         }
 
     def families(self) -> Iterable[Family]:
@@ -282,10 +282,10 @@ class DirectoryFollower:
             "smartgw_directory_mode_transitions_total",
             "Times that the cluster directory entered each mode.",
             "mode",
-            {mode.value: count for mode, count in self._entered.items()},
+            {mode.value: count for mode, count in self._mode_transitions.items()},
         )
         directory = self._directory
-        refused = dict.fromkeys(FAULTS, 0) if directory is None else directory.counters
+        refused = dict.fromkeys(REJECTION_REASONS, 0) if directory is None else directory.counters
         yield by_label(
             "smartgw_directory_errors_total",
             "Cluster directory fetches that did not return a valid cluster list.",
@@ -299,10 +299,10 @@ class DirectoryFollower:
 
     # ---- polling ----
 
-    def _follow(self, settings: PeersConfig) -> None:
+    def _apply_settings(self, settings: PeersConfig) -> None:
         before, self._settings = self._settings, settings
         if _sources(settings) != _sources(before):
-            self._faults.clear()
+            self._failures.clear()
             if settings.file is not None:
                 self._sources = (ListFile(settings.file),)
             else:
@@ -324,20 +324,20 @@ class DirectoryFollower:
                 # Keep polling after any error. The grace period continues to run.
                 _log.exception("failed to poll the cluster directory; retrying")
             self._polled.set()
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
-                async with asyncio.timeout(self._pause()):
+                async with asyncio.timeout(self._poll_interval()):
                     await self._wake.wait()
             except TimeoutError:
                 pass
             self._wake.clear()
             await asyncio.sleep(
-                max(0.0, began + min(AGAIN_SECONDS, self._pause()) - time.monotonic())
+                max(0.0, started_at + min(MIN_POLL_SECONDS, self._poll_interval()) - time.monotonic())
             )
 
-    def _pause(self) -> float:
+    def _poll_interval(self) -> float:
         if self._settings.file is not None:
-            return FILE_SECONDS
+            return FILE_POLL_SECONDS
         # Add jitter so that gateways started together do not poll in lockstep.
         return self._settings.poll_interval * random.uniform(0.9, 1.0)
 
@@ -346,33 +346,33 @@ class DirectoryFollower:
         if directory is None:
             return
         for source in self._sources:
-            found = await source.read()
+            result = await source.read()
             if directory is not self._directory or source not in self._sources:
                 return  # the settings changed during the read
-            if not isinstance(found, Failure) and directory.too_old(found.age):
-                text = f"its list was last confirmed {found.age:g} s ago"
-                found = Failure(SourceFault.STALE, text)
-            if isinstance(found, Failure):
-                self._failed(directory, source, found)
+            if not isinstance(result, Failure) and directory.too_old(result.age):
+                text = f"its list was last confirmed {result.age:g} s ago"
+                result = Failure(SourceFailureReason.STALE, text)
+            if isinstance(result, Failure):
+                self._record_failure(directory, source, result)
                 continue
-            self._worked(source)
-            directory.take(found.clusters, time.monotonic(), found.age)
+            self._record_success(source)
+            directory.activate(result.clusters, time.monotonic(), result.age)
             break
         else:
             directory.failed(time.monotonic())
-        self._tell()
+        self._publish_view()
 
-    def _failed(self, directory: Directory, source: Source, failure: Failure) -> None:
-        if self._faults.get(source.name) is failure:
+    def _record_failure(self, directory: Directory, source: Source, failure: Failure) -> None:
+        if self._failures.get(source.name) is failure:
             return
-        directory.refused(failure.reason)
-        self._faults[source.name] = failure
+        directory.record_rejection(failure.reason)
+        self._failures[source.name] = failure
         text = f"cannot get the cluster list from {source.name}: {failure.text}"
         self._log(logging.WARNING, f"{source.name} {failure.reason}", text)
 
-    def _worked(self, source: Source) -> None:
+    def _record_success(self, source: Source) -> None:
         self._source = source.name
-        if self._faults.pop(source.name, None) is not None:
+        if self._failures.pop(source.name, None) is not None:
             text = f"{source.name} is providing the cluster list again"
             self._log(logging.INFO, source.name, text)
 
@@ -383,20 +383,20 @@ class DirectoryFollower:
             directory = self._directory
             if directory is not None and directory.due is not None:
                 directory.tick(time.monotonic())
-                self._tell()
+                self._publish_view()
 
     def _current(self) -> ClusterView:
         directory = self._directory
         return ClusterView(Mode.NONE, self._own_id) if directory is None else directory.view
 
-    def _tell(self) -> None:
+    def _publish_view(self) -> None:
         """Publish the view if it has changed. If the callback fails, the next poll retries."""
         view = self._current()
         if view == self.view:
             return
         self._changed(view)
         if view.mode is not self.view.mode:
-            self._entered[view.mode] += 1
+            self._mode_transitions[view.mode] += 1
         if view.epoch != self.view.epoch:
             count = 0 if view.clusters is None else len(view.clusters.voters)
             _log.info(

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.base.identity import identity_of
+from smartgw.base.identity import load_cluster_identity
 from smartgw.base.telemetry.metrics import Family
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.api.operations import Bound
+from smartgw.base.telemetry.problem import Finding
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
-from smartgw.control.handover import HandoverFailed, Taking
+from smartgw.control.handover import HandoverFailed, Takeover
 from smartgw.features.clusters.api import ClustersApi
 from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.features.clusters.monitor import ClusterMonitor
@@ -21,8 +21,8 @@ from smartgw.features.clusters.problems import (
 )
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.transport.upstream.peer_addresses import PeerReach
-from smartgw_hosts.tasks import end
+from smartgw.transport.upstream.peer_addresses import PeerReachability
+from smartgw_hosts.tasks import cancel_and_wait
 
 
 class ClustersFeature(Feature):
@@ -34,14 +34,14 @@ class ClustersFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         settings = context.settings
-        identity = identity_of(settings)
+        identity = load_cluster_identity(settings)
         key = None if identity is None else identity.public_key
         self.directory = DirectoryFollower(settings.cluster, key, settings.peers, self._publish)
         context.view = self.directory.view
         self._monitor = ClusterMonitor(context)
         self._probing: asyncio.Task[None] | None = None
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return ClustersApi(self.directory).bounds
 
     async def load(self) -> None:
@@ -51,7 +51,7 @@ class ClustersFeature(Feature):
         await self.directory.start()
 
     def started(self) -> None:
-        reach = PeerReach(self.context.data_plane.local.links, lambda: self.context.view)
+        reach = PeerReachability(self.context.data_plane.local.links, lambda: self.context.view)
         self.context.heartbeat.unreachable = reach.unreachable
         self._probing = asyncio.create_task(reach.run(), name="peer probes")
 
@@ -59,19 +59,19 @@ class ClustersFeature(Feature):
         self.directory.configure(self.context.settings.peers)
 
     async def stop(self) -> None:
-        await end(self._probing)
+        await cancel_and_wait(self._probing)
         await self.directory.stop()
 
     def handover_state(self) -> Mapping[str, Any]:
         return {"directory": self.directory.view.clusters is not None}
 
-    async def take_over(self, taking: Taking) -> None:
+    async def take_over(self, takeover: Takeover) -> None:
         """Refuse to take over if only the running generation has read the directory.
 
         Without the directory, this generation would refuse the other clusters' connections, which
         the running generation still accepts with the last directory that it read.
         """
-        if taking.state.get("directory") is True and self.directory.view.clusters is None:
+        if takeover.state.get("directory") is True and self.directory.view.clusters is None:
             for fault in self.directory.faults():
                 raise HandoverFailed(
                     0,
@@ -79,10 +79,10 @@ class ClustersFeature(Feature):
                     "gateway continues to serve; fix the directory and start again",
                 )
 
-    def faults(self) -> Iterable[PartFault]:
+    def findings(self) -> Iterable[Finding]:
         return self.directory.faults()
 
-    async def check(self, now: float) -> Sequence[PartFault]:
+    async def check(self, now: float) -> Sequence[Finding]:
         return await self._monitor.check()
 
     async def status(self) -> Mapping[str, Any]:

@@ -31,5 +31,5 @@ def share(before: Iterable[str], after: Iterable[str]) -> float:
 def moves(apps: Iterable[str], before: Iterable[str], after: Iterable[str]) -> list[Move]:
     """Return the apps that would move, in the given order."""
     old, new = sorted_ids(before), sorted_ids(after)
-    found = (Move(app_id, owner(app_id, old), owner(app_id, new)) for app_id in apps)
-    return [move for move in found if move.owner != move.next_owner]
+    candidates = (Move(app_id, owner(app_id, old), owner(app_id, new)) for app_id in apps)
+    return [move for move in candidates if move.owner != move.next_owner]

@@ -4,12 +4,12 @@ import asyncio
 from dataclasses import dataclass
 from typing import Final
 
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.control.context import Context
-from smartgw.control.health.events import named
+from smartgw.control.health.events import summarize_names
 from smartgw.features.clusters.problems import CLUSTER_UNREACHABLE
 
-MAX_COUNTED: Final = 10_000
+MAX_SAMPLED_APPS: Final = 10_000
 """Number of apps sampled to estimate the share that an unreachable cluster owns."""
 
 
@@ -29,7 +29,7 @@ class ClusterMonitor:
         self._context = context
         self._outages: dict[str, _Outage] = {}
 
-    async def check(self) -> list[PartFault]:
+    async def check(self) -> list[Finding]:
         """Return a finding for each unreachable cluster."""
         unreachable = self._context.heartbeat.unreachable
         for cluster in self._outages.keys() - unreachable.keys():
@@ -37,15 +37,15 @@ class ClusterMonitor:
         for cluster in unreachable.keys() - self._outages.keys():
             apps = await asyncio.to_thread(self._apps_of, cluster)
             self._outages[cluster] = _Outage(apps, *self._totals())
-        return [self._fault(cluster, outage) for cluster, outage in self._outages.items()]
+        return [self._finding(cluster, outage) for cluster, outage in self._outages.items()]
 
     def _totals(self) -> tuple[int, int]:
         """Return how many requests failed because of peers, and how many failed over."""
         counters = self._context.data_plane.counters()
-        own = counters.gateway_errors.items()
-        return sum(count for reason, count in own if reason.startswith("peer_")), counters.failovers
+        gateway_errors = counters.gateway_errors.items()
+        return sum(count for reason, count in gateway_errors if reason.startswith("peer_")), counters.failovers
 
-    def _fault(self, cluster: str, outage: _Outage) -> PartFault:
+    def _finding(self, cluster: str, outage: _Outage) -> Finding:
         heartbeat = self._context.heartbeat
         failed = heartbeat.unreachable.get(cluster, {})
         errors, failovers = self._totals()
@@ -56,25 +56,25 @@ class ClusterMonitor:
             "cluster": cluster,
             "gateways": f"{len(failed)} of {len(failed)} gateways are failing",
             "why": ", ".join(sorted(set(failed.values()))),
-            "addresses": named(url.partition("://")[2] for url in failed),
+            "addresses": summarize_names(url.partition("://")[2] for url in failed),
             "apps": outage.apps,
             "counts": counts if lost or moved else "",
         }
-        return PartFault(
+        return Finding(
             CLUSTER_UNREACHABLE,
             facts,
             Subject(SubjectKind.CLUSTER, cluster),
             requests=lost,
-            affects=frozenset(heartbeat.book.gateways(cluster)),
+            affects=frozenset(heartbeat.reports.gateways(cluster)),
         )
 
     def _apps_of(self, cluster: str) -> str:
         """Describe the active apps that a cluster owns. Inactive apps return 503 anyway."""
         context = self._context
-        found: list[str] = []
-        for seen, app_id in enumerate(context.apps.ids(), 1):
+        owned: list[str] = []
+        for count, app_id in enumerate(context.apps.ids(), 1):
             if context.apps.is_active(app_id) and context.view.owner(app_id) == cluster:
-                found.append(app_id)
-            if seen == MAX_COUNTED:
-                return f"its apps, {100 * len(found) // seen} % of all,"
-        return named(found, 3) if found else "its apps"
+                owned.append(app_id)
+            if count == MAX_SAMPLED_APPS:
+                return f"its apps, {100 * len(owned) // count} % of all,"
+        return summarize_names(owned, 3) if owned else "its apps"

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from smartgw.base.telemetry.problem import PartFault, ProblemType, Severity
+from smartgw.base.telemetry.problem import Finding, ProblemType, Severity
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import ClusterState
 from smartgw_hosts.protocol.identity import PublicKey
@@ -30,9 +30,9 @@ DIRECTORY_MISMATCH = ProblemType(
 )
 
 
-def directory_faults(
-    view: ClusterView, own_key: PublicKey | None, source: str, why: str
-) -> Iterator[PartFault]:
+def directory_findings(
+    view: ClusterView, own_key: PublicKey | None, source: str, error: str
+) -> Iterator[Finding]:
     """Yield findings about the cluster directory.
 
     Args:
@@ -43,27 +43,27 @@ def directory_faults(
     if view.mode is Mode.NONE:
         return
     if view.clusters is None or view.mode is Mode.UNKNOWN:
-        why = why or "its list of clusters is empty"
+        error = error or "its list of clusters is empty"
         effect = "Owners are unknown, so every cluster serves all apps itself."
-        facts = {"why": why, "effect": effect, "source": source}
-        yield PartFault(DIRECTORY_DOWN, facts, severity=Severity.CRITICAL)
+        facts = {"why": error, "effect": effect, "source": source}
+        yield Finding(DIRECTORY_DOWN, facts, severity=Severity.CRITICAL)
         return
-    if why:
+    if error:
         grace = view.mode is Mode.GRACE
         effect = (
             "No requests are affected yet, because the last good list is still in use."
             if grace
             else "No requests are affected, because another source provides the list."
         )
-        facts = {"why": why, "effect": effect, "source": source}
-        yield PartFault(DIRECTORY_DOWN, facts)
-    own = view.clusters.get(view.own_id)
-    if own is None:
-        fault = f"it does not list {view.own_id}"
-    elif own.state is ClusterState.GONE:
-        fault = f"it lists {view.own_id} as gone"
-    elif own_key is not None and own_key not in own.keys:
-        fault = f"it does not list our key, {own_key.text}, for {view.own_id}"
+        facts = {"why": error, "effect": effect, "source": source}
+        yield Finding(DIRECTORY_DOWN, facts)
+    own_entry = view.clusters.get(view.own_id)
+    if own_entry is None:
+        mismatch = f"it does not list {view.own_id}"
+    elif own_entry.state is ClusterState.GONE:
+        mismatch = f"it lists {view.own_id} as gone"
+    elif own_key is not None and own_key not in own_entry.keys:
+        mismatch = f"it does not list our key, {own_key.text}, for {view.own_id}"
     else:
         return
-    yield PartFault(DIRECTORY_MISMATCH, {"why": fault, "cluster": view.own_id})
+    yield Finding(DIRECTORY_MISMATCH, {"why": mismatch, "cluster": view.own_id})

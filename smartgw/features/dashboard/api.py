@@ -21,28 +21,28 @@ from pydantic import Field
 from smartgw.base.rights import Right
 from smartgw.base.telemetry.problem import Severity, SubjectKind
 from smartgw.control.api import models
-from smartgw.control.api.authentication import CODE_SECONDS, READER, PageSignIn
+from smartgw.control.api.authentication import CODE_SECONDS, READ_ONLY_ISSUER, DashboardSignIn
 from smartgw.control.api.operations import (
     Access,
     AccessGuard,
-    Bound,
+    BoundOperation,
     Call,
-    Do,
+    OperationHandler,
     Endpoints,
     Operation,
     Reply,
     ResponseSpec,
     arguments,
     endpoint,
-    response_of,
+    to_response,
 )
-from smartgw.control.api.resources import first_rows
+from smartgw.control.api.resources import top_rows
 from smartgw.control.api.responses import (
     ApiError,
-    add_fields,
+    add_standard_headers,
     allow,
     json_response,
-    or_error,
+    catch_errors,
     rfc3339,
 )
 from smartgw.control.context import Context
@@ -53,7 +53,7 @@ from smartgw.features.hosts.api.models import HostDetail
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw_hosts.registry.records import HostRecord
 
-_TYPES: Final = {
+_CONTENT_TYPES: Final = {
     ".html": "text/html",
     ".css": "text/css",
     ".js": "text/javascript",
@@ -63,11 +63,11 @@ _FOLDER: Final = Path(__file__).parent / "files"
 _FILES: Final = {
     path.relative_to(_FOLDER).as_posix(): path
     for path in _FOLDER.rglob("*")
-    if path.suffix in _TYPES
+    if path.suffix in _CONTENT_TYPES
 }
 """Static files by their path under `/dashboard/`. No other files are served."""
 _BASE: Final = "/api/v3/"
-_FIELDS: Final = {
+_RESPONSE_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "connect-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'",
@@ -78,11 +78,11 @@ _FIELDS: Final = {
 }
 
 
-async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) -> web.Response:
+async def serve_dashboard(request: web.Request, guard: AccessGuard, sign_in: DashboardSignIn) -> web.Response:
     """Handle a request for a dashboard file, a sign-in code or a session token."""
     if request.method != "POST":
-        return await _file(request.match_info.get("name", "index.html"))
-    if (what := request.match_info["what"]) != "token":
+        return await _serve_file(request.match_info.get("name", "index.html"))
+    if (action := request.match_info["what"]) != "token":
         caller = await guard.admit(request, Access.SERVICE)
         assert caller is not None
         allow(caller.rights, Right.READ, tenant=None)
@@ -93,7 +93,7 @@ async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) 
                 "read_only",
                 "a dashboard session cannot create another session; run: smartgw dashboard",
             )
-        code = sign_in.code(time.time(), caller if what == "write" else None)
+        code = sign_in.code(time.time(), caller if action == "write" else None)
         return json_response({"code": code, "seconds": CODE_SECONDS})
     # The code is sent in a header, which a cross-origin page cannot do without a preflight.
     code = request.headers.get("Authorization", "").removeprefix("Bearer ")
@@ -106,13 +106,13 @@ async def answer(request: web.Request, guard: AccessGuard, sign_in: PageSignIn) 
     return json_response({"token": token})
 
 
-async def _file(name: str) -> web.Response:
+async def _serve_file(name: str) -> web.Response:
     path = _FILES.get(name)
     if path is None:
         raise web.HTTPNotFound
     body = await asyncio.to_thread(path.read_bytes)
-    kind = _TYPES[path.suffix]
-    response = web.Response(body=body, content_type=kind, charset="utf-8", headers=_FIELDS)
+    kind = _CONTENT_TYPES[path.suffix]
+    response = web.Response(body=body, content_type=kind, charset="utf-8", headers=_RESPONSE_HEADERS)
     response.enable_compression()
     return response
 
@@ -251,21 +251,21 @@ class OverviewApi(Endpoints, tag="gateway"):
         Returns registered and announced apps with their host counts and traffic for the last
         minute. By default, apps with problems come first.
         """
-        gateway, wrong = self._gateway, dict[str, Severity]()
-        for one in gateway.heartbeat.problems():
-            problem = one.problem
+        gateway, severities = self._gateway, dict[str, Severity]()
+        for entry in gateway.heartbeat.problems():
+            problem = entry.problem
             if problem.kind == SubjectKind.APP and problem.ended is None:
                 # Problems are sorted by severity, so the first is the worst.
-                wrong.setdefault(problem.name, problem.severity)
+                severities.setdefault(problem.name, problem.severity)
         table = AppTable(
-            desired=None if gateway.durable is None else gateway.durable.desired,
+            desired=None if gateway.store is None else gateway.store.state,
             owner=gateway.view.owner,
             hosts=gateway.feature(HostsFeature).monitor,
             traffic=gateway.monitor.traffic,
-            wrong=wrong,
+            severities=severities,
         )
         return Reply(
-            await _first(name="apps", rows=table.all(), table=table, asked=query, make=table.row)
+            await _query_table(name="apps", rows=table.all(), table=table, query=query, build_row=table.row)
         )
 
     @endpoint(
@@ -281,7 +281,7 @@ class OverviewApi(Endpoints, tag="gateway"):
         """
         table = HostTable(self._gateway.monitor.traffic)
         feature = self._gateway.feature(HostsFeature)
-        hosts = (one for one in feature.known.all() if query.app in ("", *one.apps))
+        hosts = (entry for entry in feature.known.all() if query.app in ("", *entry.apps))
         now, dialed = time.monotonic(), feature.dialed
         offset = time.time() - now
         is_closed = self._gateway.feature(HostsFeature).is_app_closed
@@ -289,7 +289,7 @@ class OverviewApi(Endpoints, tag="gateway"):
         def row(host: HostRecord) -> dict[str, Any]:
             return host_json(host, now, offset, dialed, is_closed) | table.counts(host)
 
-        return Reply(await _first(name="hosts", rows=hosts, table=table, asked=query, make=row))
+        return Reply(await _query_table(name="hosts", rows=hosts, table=table, query=query, build_row=row))
 
     @endpoint(
         "GET", f"{_BASE}overview/clusters", ResponseSpec(200, "The clusters.", ClusterOverview)
@@ -304,7 +304,7 @@ class OverviewApi(Endpoints, tag="gateway"):
         hosts = gateway.feature(HostsFeature).monitor
         readiness = gateway.readiness.check()
         reports = heartbeat.gateways()
-        own = reports[0][0]
+        local_report = reports[0][0]
         listed = () if gateway.view.clusters is None else gateway.view.clusters.clusters
         gateways = [
             {
@@ -321,15 +321,15 @@ class OverviewApi(Endpoints, tag="gateway"):
             {
                 "cluster": cluster.id,
                 "state": cluster.state.value,
-                "addresses": [each.url for each in cluster.gateways],
+                "addresses": [address.url for address in cluster.gateways],
                 "unreachable": dict(heartbeat.unreachable.get(cluster.id, {})),
             }
             for cluster in listed
         ]
         return Reply(
             {
-                "gateway": own.gateway,
-                "cluster": own.cluster,
+                "gateway": local_report.gateway,
+                "cluster": local_report.cluster,
                 "ready": readiness.ready,
                 "missing": list(readiness.missing),
                 "clusters": clusters,
@@ -340,53 +340,53 @@ class OverviewApi(Endpoints, tag="gateway"):
         )
 
 
-async def _first(
+async def _query_table(
     name: str,
     rows: Iterable[T],
     table: SortableTable[T],
-    asked: TableQuery,
-    make: Callable[[T], dict[str, Any]],
+    query: TableQuery,
+    build_row: Callable[[T], dict[str, Any]],
 ) -> dict[str, Any]:
     """Return the first matching rows under the key `name`, with the matching and total counts."""
     columns: dict[str, Column[T]] = {"": table.urgency, **table.columns}
-    column, text = asked.sort.removeprefix("-"), asked.match.lower()
+    column, text = query.sort.removeprefix("-"), query.match.lower()
     if column not in columns:
         message = f"sort: must be one of {', '.join(table.columns)}"
         raise ApiError(400, "bad_parameter", message, parameter="sort")
-    first, found, total = await first_rows(
+    first, found, total = await top_rows(
         rows,
         columns[column],
-        asked.limit,
+        query.limit,
         lambda row: not text or table.matches(row, text),
-        largest=asked.sort.startswith("-"),
+        largest=query.sort.startswith("-"),
         name=next(iter(table.columns.values())),
     )
-    made = []
+    built_rows = []
     for row in first:
-        made.append(make(row))
+        built_rows.append(build_row(row))
         await asyncio.sleep(0)
-    return {name: made, "found": found, "total": total}
+    return {name: built_rows, "found": found, "total": total}
 
 
 # ---- live stream ----
 
 MAX_STREAMS: Final = 50
-MAX_FOLLOWED: Final = 10
+MAX_PATHS_PER_STREAM: Final = 10
 """Maximum number of paths that one stream can subscribe to."""
-EVERY: Final = 1.0
-QUIET: Final = 5.0
+UPDATE_INTERVAL: Final = 1.0
+KEEPALIVE_INTERVAL: Final = 5.0
 """Seconds without changes after which a keepalive event is sent."""
 STREAM_SECONDS: Final = 3600.0
 """Maximum lifetime of a stream, after which the dashboard must authenticate again."""
-_PAUSE: Final = 500.0
-_MOST_PAUSE: Final = 2.5
+_REFRESH_FACTOR: Final = 500.0
+_MAX_REFRESH_DELAY: Final = 2.5
 """A response is refreshed after `_REFRESH_FACTOR` times its build time, up to this many seconds."""
-_LONG: Final = 0.02
-_REST: Final = 20.0
+_SLOW_RESPONSE_SECONDS: Final = 0.02
+_COOLDOWN_FACTOR: Final = 20.0
 """After a slow response, all slow responses are postponed by this multiple of its build time, so
 that proxy traffic has priority.
 """
-_PASSING: Final = re.compile(r'seconds":[0-9.]+|\.[0-9]{3}Z"')
+_VOLATILE_VALUES: Final = re.compile(r'seconds":[0-9.]+|\.[0-9]{3}Z"')
 """Matches values that change with time alone: durations, and the milliseconds of timestamps, which
 are derived from two clocks.
 """
@@ -404,7 +404,7 @@ class LiveQuery(models.Model):
 
 
 @dataclass(slots=True)
-class _Answer:
+class _CachedResponse:
     """The cached response of an operation, shared by all streams that subscribe to it.
 
     Attributes:
@@ -417,7 +417,7 @@ class _Answer:
     streams: int = 0
     version: int = 0
     text: str = ""
-    lasting: int = 0
+    content_hash: int = 0
     due: float = 0.0
     seconds: float = 0.0
 
@@ -425,27 +425,27 @@ class _Answer:
 class LiveStreams(Endpoints, tag="gateway"):
     """Streams the responses of read-only, unmetered JSON operations."""
 
-    def __init__(self, routes: Callable[[], Iterable[Bound]]) -> None:
+    def __init__(self, routes: Callable[[], Iterable[BoundOperation]]) -> None:
         self._routes = routes
-        self._answers: dict[tuple[str | None, str], _Answer] = {}
+        self._responses: dict[tuple[str | None, str], _CachedResponse] = {}
         self._open = 0
-        self._rested = 0.0
-        self._making = asyncio.Lock()
-        self._ending = asyncio.Event()
+        self._cooldown_until = 0.0
+        self._refresh_lock = asyncio.Lock()
+        self._closing = asyncio.Event()
 
     @cached_property
-    def _reads(self) -> list[tuple[re.Pattern[str], Operation, Do]]:
+    def _read_operations(self) -> list[tuple[re.Pattern[str], Operation, OperationHandler]]:
         return [
-            (operation.pattern, operation, do)
-            for operation, do in self._routes()
+            (operation.pattern, operation, handler)
+            for operation, handler in self._routes()
             if (operation.method, operation.media_type) == ("GET", "application/json")
             and not (operation.metered or operation.internal)
-            and operation.needs is Right.READ
+            and operation.required_right is Right.READ
         ]
 
     async def end(self, application: web.Application) -> None:
         """Close all streams, so that dashboards reconnect to the next generation."""
-        self._ending.set()
+        self._closing.set()
 
     @endpoint(
         "GET",
@@ -469,98 +469,98 @@ class LiveStreams(Endpoints, tag="gateway"):
         not trigger an event.
         """
         request, paths = call.request, tuple(dict.fromkeys(call.query.paths.split()))
-        if len(paths) > MAX_FOLLOWED:
-            message = f"paths: a stream can subscribe to at most {MAX_FOLLOWED} paths"
+        if len(paths) > MAX_PATHS_PER_STREAM:
+            message = f"paths: a stream can subscribe to at most {MAX_PATHS_PER_STREAM} paths"
             raise ApiError(400, "bad_parameter", message, parameter="paths")
-        if self._open >= MAX_STREAMS or self._ending.is_set():
-            why = (
+        if self._open >= MAX_STREAMS or self._closing.is_set():
+            reason = (
                 "the gateway is shutting down"
-                if self._ending.is_set()
+                if self._closing.is_set()
                 else f"{MAX_STREAMS} streams are already open"
             )
             raise ApiError(
-                503, "stream_unavailable", f"{why}; try again", fields={"Retry-After": "5"}
+                503, "stream_unavailable", f"{reason}; try again", headers={"Retry-After": "5"}
             )
         # Prevent a proxy in front of the gateway from buffering the events.
-        fields = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
-        response = web.StreamResponse(headers=fields)
-        add_fields(response, request)
+        headers = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
+        response = web.StreamResponse(headers=headers)
+        add_standard_headers(response, request)
         # Cached per client address, because the explain operation depends on the caller's address.
-        followed = {
-            path: self._answers.setdefault((request.remote, path), _Answer()) for path in paths
+        subscriptions = {
+            path: self._responses.setdefault((request.remote, path), _CachedResponse()) for path in paths
         }
         self._open += 1
-        for answer in followed.values():
+        for answer in subscriptions.values():
             answer.streams += 1
         try:
             await response.prepare(request)
             if request.method == "GET":
-                await self._send(response, call, followed)
+                await self._send(response, call, subscriptions)
         except ConnectionError:
             pass  # the client has disconnected
         finally:
             self._open -= 1
-            for path, answer in followed.items():
+            for path, answer in subscriptions.items():
                 answer.streams -= 1
                 if not answer.streams:
-                    del self._answers[request.remote, path]
+                    del self._responses[request.remote, path]
         return response
 
     async def _send(
-        self, response: web.StreamResponse, call: Call, followed: dict[str, _Answer]
+        self, response: web.StreamResponse, call: Call, subscriptions: dict[str, _CachedResponse]
     ) -> None:
         loop, request = asyncio.get_running_loop(), call.request
         end = loop.time() + min(STREAM_SECONDS, call.service.ends - time.time())
-        may_write = json.dumps(call.service.issuer != READER)
-        sent = dict.fromkeys(followed, 0)
+        may_write = json.dumps(call.service.issuer != READ_ONLY_ISSUER)
+        sent = dict.fromkeys(subscriptions, 0)
         sent_at = 0.0
-        while not self._ending.is_set() and loop.time() < end:
+        while not self._closing.is_set() and loop.time() < end:
             if (transport := request.transport) is None:
                 return
             # Skip this round while the client has not yet read the previous event.
             if not transport.get_write_buffer_size():
-                for path, answer in followed.items():
-                    await self._renew(answer, path, call)
-                changed = [path for path in followed if sent[path] != followed[path].version]
-                if changed or loop.time() - sent_at >= QUIET:
-                    answers = ",".join(f"{json.dumps(p)}:{followed[p].text}" for p in changed)
+                for path, answer in subscriptions.items():
+                    await self._refresh(answer, path, call)
+                changed = [path for path in subscriptions if sent[path] != subscriptions[path].version]
+                if changed or loop.time() - sent_at >= KEEPALIVE_INTERVAL:
+                    answers = ",".join(f"{json.dumps(p)}:{subscriptions[p].text}" for p in changed)
                     head = f'"time":"{rfc3339(time.time())}","may_write":{may_write}'
                     event = f'{{{head},"answers":{{{answers}}}}}'
-                    sent |= {path: followed[path].version for path in changed}
+                    sent |= {path: subscriptions[path].version for path in changed}
                     sent_at = loop.time()
                     await response.write(f"data: {event}\n\n".encode())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(EVERY):
-                    await self._ending.wait()
+                async with asyncio.timeout(UPDATE_INTERVAL):
+                    await self._closing.wait()
 
-    async def _renew(self, answer: _Answer, path: str, call: Call) -> None:
+    async def _refresh(self, answer: _CachedResponse, path: str, call: Call) -> None:
         """Refresh a cached response if it is due and no other stream has refreshed it already."""
         loop = asyncio.get_running_loop()
-        async with self._making:
-            begun = loop.time()
-            if begun < answer.due or (answer.seconds > _LONG and begun < self._rested):
+        async with self._refresh_lock:
+            started = loop.time()
+            if started < answer.due or (answer.seconds > _SLOW_RESPONSE_SECONDS and started < self._cooldown_until):
                 return
-            made = await or_error(self._answer(path, call), call.request, f"{_BASE}{path}")
-            assert isinstance(made, web.Response)
+            response = await catch_errors(self._call_operation(path, call), call.request, f"{_BASE}{path}")
+            assert isinstance(response, web.Response)
             await asyncio.sleep(0)
-            text = (made.text or "null").strip()
-            lasting = hash(_PASSING.sub("", text))
-            if lasting != answer.lasting:
+            text = (response.text or "null").strip()
+            content_hash = hash(_VOLATILE_VALUES.sub("", text))
+            if content_hash != answer.content_hash:
                 answer.version += 1
             answer.text = text
-            answer.lasting = lasting
+            answer.content_hash = content_hash
             now = loop.time()
-            answer.seconds = now - begun
-            answer.due = now + min(_MOST_PAUSE, max(EVERY / 2, _PAUSE * answer.seconds))
-            if answer.seconds > _LONG:
-                self._rested = now + _REST * answer.seconds
+            answer.seconds = now - started
+            answer.due = now + min(_MAX_REFRESH_DELAY, max(UPDATE_INTERVAL / 2, _REFRESH_FACTOR * answer.seconds))
+            if answer.seconds > _SLOW_RESPONSE_SECONDS:
+                self._cooldown_until = now + _COOLDOWN_FACTOR * answer.seconds
             # Yield to proxy traffic before any stream builds the next response.
             await asyncio.sleep(0)
 
-    async def _answer(self, followed: str, call: Call) -> web.StreamResponse:
-        path, _, query = f"{_BASE}{followed}".partition("?")
-        for pattern, operation, do in self._reads:
+    async def _call_operation(self, target: str, call: Call) -> web.StreamResponse:
+        path, _, query = f"{_BASE}{target}".partition("?")
+        for pattern, operation, handler in self._read_operations:
             if pattern.fullmatch(path):
-                asked = Call(call.request, call.caller, *arguments(operation, path, query), None)
-                return response_of(await do(asked))
+                operation_call = Call(call.request, call.caller, *arguments(operation, path, query), None)
+                return to_response(await handler(operation_call))
         raise web.HTTPNotFound

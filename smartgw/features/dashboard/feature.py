@@ -6,9 +6,9 @@ from functools import cached_property, partial
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from smartgw.control.api.operations import AccessGuard, Bound
+from smartgw.control.api.operations import AccessGuard, BoundOperation
 from smartgw.control.feature import Feature
-from smartgw.features.dashboard.api import LiveStreams, OverviewApi, answer
+from smartgw.features.dashboard.api import LiveStreams, OverviewApi, serve_dashboard
 
 
 @web.middleware
@@ -30,11 +30,11 @@ class DashboardFeature(Feature):
     def _streams(self) -> LiveStreams:
         return LiveStreams(lambda: self.context.api.routes)
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return (*OverviewApi(self.context).bounds, *self._streams.bounds)
 
     def mount(self, application: web.Application, guard: AccessGuard) -> None:
-        page = partial(answer, guard=guard, sign_in=self.context.credentials.page)
+        page = partial(serve_dashboard, guard=guard, sign_in=self.context.credentials.page)
         application.router.add_get("/", page)
         application.router.add_get("/dashboard/{name:.+}", page)
         application.router.add_post("/dashboard/{what:code|write|token}", page)

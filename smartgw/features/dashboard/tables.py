@@ -12,8 +12,8 @@ from smartgw.control.health.traffic import TrafficWatch
 from smartgw.control.health.traffic_history import is_failure
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App
-from smartgw.features.hosts.monitor import HostWatch
-from smartgw.state.desired import Desired
+from smartgw.features.hosts.monitor import HostMonitor
+from smartgw.state.desired import ConfigState
 from smartgw_hosts.registry.records import HostRecord, HostState
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ class SortableTable(Protocol[R_contra]):
         """Return whether a row contains `text`, which must be lowercase."""
 
 
-_CALM: Final = {HostState.HEALTHY: 2, HostState.DRAINED: 1}
+_STATE_RANKS: Final = {HostState.HEALTHY: 2, HostState.DRAINED: 1}
 
 
 class AppTable:
@@ -49,23 +49,23 @@ class AppTable:
 
     def __init__(
         self,
-        desired: Desired | None,
+        desired: ConfigState | None,
         owner: Callable[[str], str | None],
-        hosts: HostWatch,
+        hosts: HostMonitor,
         traffic: TrafficWatch,
-        wrong: Mapping[str, Severity],
+        severities: Mapping[str, Severity],
     ) -> None:
-        self._desired = Desired() if desired is None else desired
+        self._desired = ConfigState() if desired is None else desired
         self._hosts = hosts
         self._traffic = traffic
-        self._wrong = wrong
+        self._severities = severities
         self.columns: Mapping[str, Column[str]] = {
             "app_id": str,
             "state": lambda app_id: (app := get_app(self._desired, app_id)) and app.state.value,
-            "problem": lambda app_id: self._wrong.get(app_id),
+            "problem": lambda app_id: self._severities.get(app_id),
             "owner": owner,
-            "healthy": lambda app_id: hosts.of_app(app_id)[0],
-            "hosts": lambda app_id: hosts.of_app(app_id)[1],
+            "healthy": lambda app_id: hosts.host_counts(app_id)[0],
+            "hosts": lambda app_id: hosts.host_counts(app_id)[1],
             "requests": lambda app_id: self._total(app_id).requests,
             "failed": self._failed,
             "median_ms": lambda app_id: _median(self._total(app_id)),
@@ -82,9 +82,9 @@ class AppTable:
 
     def urgency(self, app_id: str) -> tuple[int, str]:
         """See `SortableTable`."""
-        if severity := self._wrong.get(app_id):
+        if severity := self._severities.get(app_id):
             return severity.rank, app_id
-        healthy, known = self._hosts.of_app(app_id)
+        healthy, known = self._hosts.host_counts(app_id)
         return (5 if healthy == known else 4 if healthy else 3), app_id
 
     def matches(self, app_id: str, text: str) -> bool:
@@ -94,7 +94,7 @@ class AppTable:
         return (
             text in app_id.lower()
             or any(text in name for name in names)
-            or text == self._wrong.get(app_id)
+            or text == self._severities.get(app_id)
         )
 
     def row(self, app_id: str) -> dict[str, Any]:
@@ -107,8 +107,8 @@ class AppTable:
     def _failed(self, app_id: str) -> int:
         minute = self._traffic.minute(app_id)
         errors = minute.errors.items()
-        own = sum(count for reason, count in errors if is_failure(reason))
-        return minute.total().failed + own
+        gateway_errors = sum(count for reason, count in errors if is_failure(reason))
+        return minute.total().failed + gateway_errors
 
 
 class HostTable:
@@ -130,7 +130,7 @@ class HostTable:
 
     def urgency(self, host: HostRecord) -> tuple[int, str]:
         """See `SortableTable`."""
-        return _CALM.get(host.state, 0), host.host_id
+        return _STATE_RANKS.get(host.state, 0), host.host_id
 
     def matches(self, host: HostRecord, text: str) -> bool:
         """Match against all visible cells."""

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.base.identity import identity_of
+from smartgw.base.identity import load_cluster_identity
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.metrics import Family
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.api.operations import Bound
+from smartgw.base.telemetry.problem import Finding
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.dns.api.resolve import Resolve
@@ -25,7 +25,7 @@ from smartgw.features.dns.records import KINDS, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.shadows import ShadowMonitor
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 
 
 class DnsFeature(Feature):
@@ -70,7 +70,7 @@ class DnsFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.nameserver = Nameserver(
-            context.settings, context.listeners.dns, context.durable, identity_of(context.settings)
+            context.settings, context.listeners.dns, context.store, load_cluster_identity(context.settings)
         )
         self.zones_api = ZonesApi(
             lambda: self.nameserver, context.audit, lambda: context.settings.base_domains
@@ -82,18 +82,18 @@ class DnsFeature(Feature):
     def addresses(cls, settings: Settings) -> Sequence[str]:
         return settings.section(DnsConfig).listen
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         resolve = Resolve(lambda: self.nameserver, self.context.api.metering)
         return (*resolve.bounds, *self.zones_api.bounds)
 
     async def load(self) -> None:
         self.nameserver.zones.start()
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
-        self.nameserver.follow(state, changed_zones(changed))
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        self.nameserver.apply(state, changed_zones(changed))
 
     async def wait_applied(self) -> None:
-        await self.nameserver.zones.in_force()
+        await self.nameserver.zones.wait_applied()
 
     def can_take_over(self) -> bool:
         return self.nameserver.known
@@ -104,14 +104,14 @@ class DnsFeature(Feature):
     async def stop(self) -> None:
         await self.nameserver.stop()
 
-    def faults(self) -> Iterable[PartFault]:
-        return self.nameserver.faults()
+    def findings(self) -> Iterable[Finding]:
+        return self.nameserver.errors()
 
-    async def check(self, now: float) -> Sequence[PartFault]:
+    async def check(self, now: float) -> Sequence[Finding]:
         context = self.context
         await self._shadows.scan(self.nameserver.zones.catalog, context.settings.base_domains)
-        self.nameserver.hear(
-            report for report, recent in context.heartbeat.book.last(now) if recent
+        self.nameserver.update_peers(
+            report for report, recent in context.heartbeat.reports.last(now) if recent
         )
         return list(self._shadows.faults(context.apps.holder))
 

@@ -12,9 +12,9 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.base.telemetry.problem import PartFault, Severity
-from smartgw.base.vault import Vault
-from smartgw.control.health.events import named
+from smartgw.base.telemetry.problem import Finding, Severity
+from smartgw.base.vault import Encryptor
+from smartgw.control.health.events import summarize_names
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.problems import DS_MISMATCH, SIGNATURES_EXPIRING
 from smartgw.features.dns.records import head_key
@@ -28,7 +28,7 @@ from smartgw_dns.dnssec.signed_zone import (
     check_children,
     check_delegation,
     check_signable,
-    own_parent,
+    local_parent_zone,
 )
 from smartgw_dns.dnssec.signer import ds_of, generate, key_tag
 from smartgw_dns.dnssec.signing import (
@@ -43,9 +43,9 @@ from smartgw_dns.zones.catalog import DS
 from smartgw_dns.zones.edits import Change, edit, next_serial
 from smartgw_dns.zones.zone import NS, RRset, Zone, text_of
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-_VAULT: Final = (
+_KEY_FILE_HINT: Final = (
     "set the same encryption.key_file on all gateways (smartgw keypairs create --encryption FILE)"
 )
 
@@ -65,19 +65,19 @@ class ZoneKeys:
         self,
         store: ZoneStore,
         survey: ZoneSurvey,
-        aside: BackgroundExecutor,
-        vault: Vault | None,
-        others: Callable[[], Mapping[str, Sequence[str]]],
-        wall: Callable[[], float],
+        executor: BackgroundExecutor,
+        encryptor: Encryptor | None,
+        peer_keys: Callable[[], Mapping[str, Sequence[str]]],
+        clock: Callable[[], float],
     ) -> None:
         self.survey = survey
-        self.wall = wall
+        self.clock = clock
         self.mismatched: set[bytes] = set()
         self._store = store
         self._zones = store.zones
-        self._aside = aside
-        self._vault = vault
-        self._others = others
+        self._executor = executor
+        self._encryptor = encryptor
+        self._peer_keys = peer_keys
 
     def signing(self, origin: bytes) -> Signing | None:
         """Return a zone's stored keys, even if that version of the zone is not active."""
@@ -87,18 +87,18 @@ class ZoneKeys:
     async def sign(self, origin: bytes, *, force: bool) -> None:
         """Start or resume signing a zone. `force` offers the DS at once. Raises EditRefused."""
         version, catalog = self._version(origin), self._zones.catalog
-        before, above = version.record.signing, own_parent(catalog, origin)
+        before, parent = version.record.signing, local_parent_zone(catalog, origin)
         if before is None:
             key = self._new_key(version)
-            if above is not None:
-                check_delegation(above, version.zone)
+            if parent is not None:
+                check_delegation(parent, version.zone)
             check_children(catalog, version.zone)
-            ttl = await self._aside.run(check_signable, version.zone)
+            ttl = await self._executor.run(check_signable, version.zone)
             after = Signing((key,), self._now(), ttl)
         else:
-            after = steps.resume(before, self._now(), own_parent=above is not None)
+            after = steps.resume(before, self._now(), own_parent=parent is not None)
         if force:
-            after = steps.hurry(after, self._now())
+            after = steps.skip_cache_wait(after, self._now())
         await self._store.put_signing(origin, before, after, version.zone.serial)
 
     async def roll(self, origin: bytes, *, force: bool) -> None:
@@ -112,7 +112,7 @@ class ZoneKeys:
                 "not_rolling", "force finishes a key rollover, but none is in progress"
             )
         if force:
-            after = steps.hurry(replace(before, keys=before.keys[1:]), self._now())
+            after = steps.skip_cache_wait(replace(before, keys=before.keys[1:]), self._now())
         else:
             after = steps.roll(before, self._new_key(version))
         await self._store.put_signing(origin, before, after, version.zone.serial)
@@ -157,10 +157,10 @@ class ZoneKeys:
         if before is None:
             return
         new = before.keys[-1]
-        spread = new.known_at is None and await self.survey.has_spread(version.zone, new.serial)
+        propagated = new.known_at is None and await self.survey.has_propagated(version.zone, new.serial)
         view = self._view(origin, before, await self.survey.parent(origin))
-        after = steps.advance(before, view, self._now(), spread=spread)
-        await self._store.put_signing(origin, before, after and self._resealed(origin, after))
+        after = steps.advance(before, view, self._now(), propagated=propagated)
+        await self._store.put_signing(origin, before, after and self._reencrypt(origin, after))
         if after is None or not (after.ending or after.wanted):
             return
         if await self.set_ds(origin, after.wanted):
@@ -169,8 +169,8 @@ class ZoneKeys:
 
     async def set_ds(self, origin: bytes, key: ZoneKey | None) -> bool:
         """Set or remove the DS record in a hosted parent zone. Return whether it changed."""
-        above = own_parent(self._zones.catalog, origin)
-        before = None if above is None else self._zones.version(above.origin)
+        parent = local_parent_zone(self._zones.catalog, origin)
+        before = None if parent is None else self._zones.version(parent.origin)
         entry = None if before is None else before.zone.entries.get(origin)
         servers = None if entry is None else entry.get(NS)
         if before is None or servers is None:
@@ -184,25 +184,25 @@ class ZoneKeys:
 
     def lacks_ds(self, origin: bytes) -> bool:
         """Return whether a hosted parent zone delegates this zone without a DS record."""
-        above = own_parent(self._zones.catalog, origin)
-        entry = None if above is None else above.entries.get(origin)
+        parent = local_parent_zone(self._zones.catalog, origin)
+        entry = None if parent is None else parent.entries.get(origin)
         return entry is not None and entry.get(NS) is not None and entry.get(DS) is None
 
-    def needs_sealing(self, signing: Signing) -> bool:
+    def needs_reencryption(self, signing: Signing) -> bool:
         """Return whether a key is encrypted with a key that all gateways have rotated out (9.4)."""
-        vault = self._vault
+        encryptor = self._encryptor
         return (
-            vault is not None
-            and not all(key.sealed.startswith(vault.key_id) for key in signing.keys)
-            and all(vault.key_id in ids[:1] for ids in self._others().values())
+            encryptor is not None
+            and not all(key.sealed.startswith(encryptor.key_id) for key in signing.keys)
+            and all(encryptor.key_id in ids[:1] for ids in self._peer_keys().values())
         )
 
-    def _resealed(self, origin: bytes, signing: Signing) -> Signing:
-        vault, record = self._vault, head_key(origin)
-        if vault is None or not self.needs_sealing(signing):
+    def _reencrypt(self, origin: bytes, signing: Signing) -> Signing:
+        encryptor, record = self._encryptor, head_key(origin)
+        if encryptor is None or not self.needs_reencryption(signing):
             return signing
         keys = (
-            replace(key, sealed=vault.seal(record, vault.open(record, key.sealed)))
+            replace(key, sealed=encryptor.seal(record, encryptor.open(record, key.sealed)))
             for key in signing.keys
         )
         return replace(signing, keys=tuple(keys))
@@ -213,9 +213,9 @@ class ZoneKeys:
         return view
 
     def _version(self, origin: bytes) -> Version:
-        if (fault := self._zones.faults.get(origin)) is not None:
+        if (error := self._zones.errors.get(origin)) is not None:
             raise UnsafeStep(
-                "zone_rejected", f"the latest version of the zone could not be applied: {fault}"
+                "zone_rejected", f"the latest version of the zone could not be applied: {error}"
             )
         version = self._zones.version(origin)
         if version is None:
@@ -223,51 +223,51 @@ class ZoneKeys:
         return version
 
     def _new_key(self, version: Version) -> ZoneKey:
-        vault, head = self._vault, version.record
-        if vault is None:
+        encryptor, head = self._encryptor, version.record
+        if encryptor is None:
             raise UnsafeStep(
-                "no_encryption_key", f"this gateway cannot encrypt a private key; {_VAULT}"
+                "no_encryption_key", f"this gateway cannot encrypt a private key; {_KEY_FILE_HINT}"
             )
-        if locked := sorted(
-            name for name, ids in self._others().items() if vault.key_id not in ids
+        if missing_key := sorted(
+            name for name, ids in self._peer_keys().items() if encryptor.key_id not in ids
         ):
             raise UnsafeStep(
                 "no_encryption_key",
-                f"{locked[0]} would be unable to decrypt the private key; {_VAULT}",
+                f"{missing_key[0]} would be unable to decrypt the private key; {_KEY_FILE_HINT}",
             )
         # Avoid key tag collisions, because resolvers try only a few keys per tag.
-        taken = {key_tag(key.dnskey) for key in head.signing.keys} if head.signing else set()
+        used_tags = {key_tag(key.dnskey) for key in head.signing.keys} if head.signing else set()
         dnskey, private = generate()
-        while key_tag(dnskey) in taken:
+        while key_tag(dnskey) in used_tags:
             dnskey, private = generate()
-        return ZoneKey(dnskey, vault.seal(head_key(head.origin), private), next_serial(head.serial))
+        return ZoneKey(dnskey, encryptor.seal(head_key(head.origin), private), next_serial(head.serial))
 
     def _now(self) -> int:
         """Return the time, checked against NATS because a wrong clock invalidates
         all signatures.
         """
-        now, bus_time = self.wall(), self._store.durable.bus_time
-        if bus_time is not None and abs(now - bus_time) > steps.CLOCK_TOLERANCE:
+        now, nats_time = self.clock(), self._store.state_store.nats_time
+        if nats_time is not None and abs(now - nats_time) > steps.CLOCK_TOLERANCE:
             raise UnsafeStep(
                 "clock_skew",
                 (
                     f"the time is {steps.utc_text(now)} on this gateway, but "
-                    f"{steps.utc_text(bus_time)} on the NATS server; synchronize the clocks"
+                    f"{steps.utc_text(nats_time)} on the NATS server; synchronize the clocks"
                 ),
             )
         return int(now)
 
 
-_TICK: Final = 1.0
-_WAITING, _AT_REST = 300.0, 3_600.0
+_TICK_SECONDS: Final = 1.0
+_MAX_PENDING_INTERVAL, _MAX_IDLE_INTERVAL = 300.0, 3_600.0
 """Maximum seconds between checks of a parent: while a DS change is expected, and otherwise."""
-_AT_ONCE: Final = 16
-_A_TURN: Final = 100
+_MAX_CONCURRENT_STEPS: Final = 16
+_BATCH_SIZE: Final = 100
 
 _log = logging.getLogger(__name__)
 
 
-class SigningUpkeep:
+class SigningScheduler:
     """Runs the background DNSSEC steps for signed zones. Create it on its event loop.
 
     A zone is checked immediately after its keys change, and then at growing intervals.
@@ -279,81 +279,81 @@ class SigningUpkeep:
     def __init__(self, keys: ZoneKeys) -> None:
         self.zones: dict[bytes, SignedZone] = {}
         self._keys = keys
-        self._looks: dict[bytes, tuple[float, float]] = {}
-        self._stepping: dict[bytes, asyncio.Task[None]] = {}
-        self._written = False
+        self._schedule: dict[bytes, tuple[float, float]] = {}
+        self._running: dict[bytes, asyncio.Task[None]] = {}
+        self._zones_changed = False
         self._log = RateLimitedLogger(600.0, _log)
         self._task = asyncio.create_task(self._run(), name="signed zones")
 
     async def stop(self) -> None:
         """Stop the background steps. Other gateways continue them."""
-        await end(self._task, *self._stepping.values())
+        await cancel_and_wait(self._task, *self._running.values())
 
-    def follow(self, origin: bytes, zone: Zone | None) -> None:
+    def update(self, origin: bytes, zone: Zone | None) -> None:
         """Track a zone's active version, or stop tracking it if `zone` is None."""
-        self._written = True
+        self._zones_changed = True
         before = self.zones.pop(origin, None)
         if not isinstance(zone, SignedZone):
-            self._looks.pop(origin, None)
+            self._schedule.pop(origin, None)
             self._keys.mismatched.discard(origin)
             return
         self.zones[origin] = zone
         if before is None or before.signing != zone.signing:
-            self._looks[origin] = 0.0, _TICK
+            self._schedule[origin] = 0.0, _TICK_SECONDS
         if before is not None and before.signing.state is not zone.signing.state:
             _log.info("DNSSEC: %s is %s", text_of(origin), zone.signing.state)
 
-    def hasten(self, origin: bytes) -> None:
+    def check_soon(self, origin: bytes) -> None:
         """Check a zone soon, because its parent may have changed."""
-        if origin in self._looks:
-            self._looks[origin] = 0.0, _TICK
+        if origin in self._schedule:
+            self._schedule[origin] = 0.0, _TICK_SECONDS
 
-    def reseal(self) -> None:
+    def schedule_reencryption(self) -> None:
         """Schedule a check of the zones whose keys can be re-encrypted with a new key."""
         for origin, zone in self.zones.items():
-            if self._keys.needs_sealing(zone.signing):
-                self.hasten(origin)
+            if self._keys.needs_reencryption(zone.signing):
+                self.check_soon(origin)
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(_TICK)
-            if self._written:
+            await asyncio.sleep(_TICK_SECONDS)
+            if self._zones_changed:
                 await self._restore_ds()
-            now = self._keys.wall()
+            now = self._keys.clock()
             # A check that is too far ahead was scheduled before the clock was set back.
-            due = [key for key, (at, _) in self._looks.items() if not 0 < at - now <= _AT_REST]
+            due = [key for key, (at, _) in self._schedule.items() if not 0 < at - now <= _MAX_IDLE_INTERVAL]
             for origin in due:
-                if len(self._stepping) >= _AT_ONCE:
-                    await asyncio.wait(self._stepping.values(), return_when=asyncio.FIRST_COMPLETED)
-                if origin in self.zones and origin not in self._stepping:
+                if len(self._running) >= _MAX_CONCURRENT_STEPS:
+                    await asyncio.wait(self._running.values(), return_when=asyncio.FIRST_COMPLETED)
+                if origin in self.zones and origin not in self._running:
                     self._plan(origin)
-                    self._stepping[origin] = asyncio.create_task(self._step(origin), name="dnssec")
+                    self._running[origin] = asyncio.create_task(self._step(origin), name="dnssec")
 
     async def _restore_ds(self) -> None:
         """Schedule a check of the zones whose DS record was deleted from a hosted parent."""
-        self._written = False
+        self._zones_changed = False
         for number, zone in enumerate([*self.zones.values()], 1):
             if zone.signing.wanted is not None and self._keys.lacks_ds(zone.origin):
-                self.hasten(zone.origin)
-            if not number % _A_TURN:
+                self.check_soon(zone.origin)
+            if not number % _BATCH_SIZE:
                 await asyncio.sleep(0)
 
     def _plan(self, origin: bytes) -> None:
-        signing, now = self.zones[origin].signing, self._keys.wall()
-        pause, due = self._looks[origin][1], signing.due(now)
-        if self._keys.needs_sealing(signing) or due <= now:
-            due = now + min(pause, _WAITING)
+        signing, now = self.zones[origin].signing, self._keys.clock()
+        pause, due = self._schedule[origin][1], signing.due(now)
+        if self._keys.needs_reencryption(signing) or due <= now:
+            due = now + min(pause, _MAX_PENDING_INTERVAL)
         elif signing.state is SigningState.ANCHORED:
-            pause = _AT_REST
+            pause = _MAX_IDLE_INTERVAL
         elif not signing.ending and (signing.keys[-1].known_at or 0) > now:
-            pause = _WAITING  # no DS is expected before it is offered
-        self._looks[origin] = min(now + pause, due), min(2 * pause, _WAITING)
+            pause = _MAX_PENDING_INTERVAL  # no DS is expected before it is offered
+        self._schedule[origin] = min(now + pause, due), min(2 * pause, _MAX_PENDING_INTERVAL)
 
     async def _step(self, origin: bytes) -> None:
         try:
             await self._keys.step(origin)
         except Conflict:
-            self.hasten(origin)
+            self.check_soon(origin)
         except (StateUnavailable, UnsafeStep) as error:
             self._log(
                 logging.WARNING,
@@ -368,20 +368,20 @@ class SigningUpkeep:
                 error=error,
             )
         finally:
-            del self._stepping[origin]
+            del self._running[origin]
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield findings for overdue signatures and mismatched DS records."""
-        now = self._keys.wall()
-        late = [zone for zone in self.zones.values() if zone.signing.is_overdue(now)]
-        if late:
-            fresh = min(zone.signing.fresh_until for zone in late)
+        now = self._keys.clock()
+        overdue = [zone for zone in self.zones.values() if zone.signing.is_overdue(now)]
+        if overdue:
+            fresh_until = min(zone.signing.fresh_until for zone in overdue)
             facts = {
-                "zones": named(text_of(zone.origin) for zone in late),
-                "fresh": utc_text(fresh),
-                "end": utc_text(min(zone.signer.validity[1] for zone in late)),
+                "zones": summarize_names(text_of(zone.origin) for zone in overdue),
+                "fresh": utc_text(fresh_until),
+                "end": utc_text(min(zone.signer.validity[1] for zone in overdue)),
             }
-            severity = Severity.CRITICAL if now > fresh else None
-            yield PartFault(SIGNATURES_EXPIRING, facts, severity=severity)
+            severity = Severity.CRITICAL if now > fresh_until else None
+            yield Finding(SIGNATURES_EXPIRING, facts, severity=severity)
         if names := sorted(map(text_of, self._keys.mismatched & self.zones.keys())):
-            yield PartFault(DS_MISMATCH, {"zones": named(names), "zone": names[0]})
+            yield Finding(DS_MISMATCH, {"zones": summarize_names(names), "zone": names[0]})

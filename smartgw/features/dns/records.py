@@ -13,22 +13,22 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Alias, Base64, Codec, stored_as
-from smartgw.control.api.models import judged
-from smartgw.state.desired import Draft, Entry, StateDifference, record_of
+from smartgw.control.api.models import checked_by
+from smartgw.state.desired import Draft, Entry, StateDiff, record_of
 from smartgw.state.kinds import Kind
 from smartgw_dns.dnssec.signing import Signing, ZoneKey
 from smartgw_dns.zones.records import read_name
 from smartgw_dns.zones.zone import text_of
-from smartgw_dns.zones.zone_storage import MOST_PLACES
+from smartgw_dns.zones.zone_storage import MAX_SHARDS
 
 HEADS: Final = "zones"
 PARTS: Final = "zoneparts"
-MOST_CONTENT: Final = 42_000
+MAX_PART_BYTES: Final = 42_000
 """The maximum content of one record in bytes. A shard may span several parts."""
 _ORIGINS: Final = "origins"
 ID_BYTES: Final = 10
 """The number of random bytes in a part name, enough to rule out collisions."""
-SIGNED: Final = 2
+SIGNED_HEAD_VERSION: Final = 2
 """The head version for signed zones, so that gateways that cannot sign do not serve them."""
 INVENTORY_ORIGIN: Final = read_name("managers.smartgw.invalid.")
 """The parts of this reserved name (RFC 6761) hold inventories; see `managers.py`."""
@@ -49,15 +49,15 @@ def _check_unique(parts: Sequence[str]) -> None:
         raise ValueError("must list each part only once")
 
 
-def _check_places(places: Sequence[Sequence[str]]) -> None:
-    if len(places).bit_count() > 1:
+def _check_shards(shards: Sequence[Sequence[str]]) -> None:
+    if len(shards).bit_count() > 1:
         raise ValueError("the number of shards must be a power of two")
-    _check_unique([name for place in places for name in place])
+    _check_unique([name for shard in shards for name in shard])
 
 
 PartName = Annotated[str, Field(pattern="^[0-9a-v]{16}$")]
-PartNames = Annotated[tuple[PartName, ...], judged(_check_unique)]
-PartContent = Annotated[Base64, Field(max_length=MOST_CONTENT)]
+PartNames = Annotated[tuple[PartName, ...], checked_by(_check_unique)]
+PartContent = Annotated[Base64, Field(max_length=MAX_PART_BYTES)]
 _Origin = Annotated[bytes, stored_as(str, load=_parse_origin, dump=text_of), Alias("zone")]
 _Uint32 = Annotated[int, Field(ge=0, lt=1 << 32)]
 _ZONE_KEY: Final = Codec(
@@ -105,14 +105,14 @@ class ZoneHead:
     size: _Uint32
     content: PartContent
     places: Annotated[
-        tuple[tuple[PartName, ...], ...], Field(max_length=MOST_PLACES), judged(_check_places)
+        tuple[tuple[PartName, ...], ...], Field(max_length=MAX_SHARDS), checked_by(_check_shards)
     ] = ()
     signing: Annotated[Signing | None, _SIGNING, OPTIONAL] = None
 
     @property
     def parts(self) -> frozenset[str]:
         """The names of all parts."""
-        return frozenset(name for place in self.places for name in place)
+        return frozenset(name for shard in self.places for name in shard)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,12 +128,12 @@ class ZonePart:
 def head_key(origin: bytes) -> str:
     """Return the record key of a zone's head. Keys sort in the same order as zone names."""
     # Cached, because listing 10,000 zones in order needs every key, at 10 us each.
-    return f"{HEADS}.{_coded(origin)}"
+    return f"{HEADS}.{_encode_origin(origin)}"
 
 
 def part_key(origin: bytes, name: str) -> str:
     """Return the key of a part."""
-    return f"{PARTS}.{_coded(origin)}.{name}"
+    return f"{PARTS}.{_encode_origin(origin)}.{name}"
 
 
 def is_inventory(key: str) -> bool:
@@ -146,9 +146,9 @@ def origin_of_key(key: str) -> bytes | None:
     kind, _, rest = key.partition(".")
     if kind not in (HEADS, PARTS):
         return None
-    coded = rest.partition(".")[0].upper()
+    encoded = rest.partition(".")[0].upper()
     try:
-        text = base64.b32hexdecode(coded + "=" * (-len(coded) % 8)).decode()
+        text = base64.b32hexdecode(encoded + "=" * (-len(encoded) % 8)).decode()
         return read_name(text).lower()
     except ValueError:
         return None
@@ -164,14 +164,14 @@ _PART: Final = Codec(ZonePart)
 
 
 def _read_head(stored: Mapping[str, Any]) -> ZoneHead:
-    if ("signing" in stored) != (stored["v"] == SIGNED):
+    if ("signing" in stored) != (stored["v"] == SIGNED_HEAD_VERSION):
         raise ValueError(
-            f"signing: is required in version {SIGNED} and not allowed in earlier versions"
+            f"signing: is required in version {SIGNED_HEAD_VERSION} and not allowed in earlier versions"
         )
     return _HEAD.load(stored)
 
 
-def _coded(origin: bytes) -> str:
+def _encode_origin(origin: bytes) -> str:
     return _base32(text_of(origin).encode())
 
 
@@ -191,9 +191,9 @@ def _describe(name: str) -> str:
     return f"zone {text_of(origin)}"
 
 
-def changed_zones(difference: StateDifference) -> frozenset[bytes]:
+def changed_zones(diff: StateDiff) -> frozenset[bytes]:
     """Return the origins of the zones whose head or parts have changed."""
-    return frozenset(map(bytes.fromhex, difference.of(_ORIGINS)))
+    return frozenset(map(bytes.fromhex, diff.of(_ORIGINS)))
 
 
 def _index_zone(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> None:
@@ -215,8 +215,8 @@ KINDS: Final = (
         key=lambda head: head_key(head.origin),
         read=_read_head,
         write=_HEAD.dump,
-        version=SIGNED,
-        version_of=lambda head: 1 if head.signing is None else SIGNED,
+        version=SIGNED_HEAD_VERSION,
+        version_of=lambda head: 1 if head.signing is None else SIGNED_HEAD_VERSION,
         describe=_describe,
         index=_index_zone,
         baseline=True,

@@ -7,25 +7,25 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final
 
-from smartgw.base.errors import counted
+from smartgw.base.errors import pluralize
 from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.features.dns.problems import SECONDARY_LAGGING
 from smartgw.features.dns.records import head_key
 from smartgw.features.dns.settings import DnsConfig, SecondaryConfig, tsig_secret
 from smartgw.features.dns.store import ZoneStore, catalog_offset
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_dns.authority import ask_at
+from smartgw_dns.authority import query_address
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.respond import Responder
 from smartgw_dns.transfers.notifier import Notifier
 from smartgw_dns.transfers.primary import Primary, Secondary
 from smartgw_dns.zones.records import absolute, read_name
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-LAGGING: Final = 60.0
+MAX_LAG_SECONDS: Final = 60.0
 """Seconds that a secondary may lag before it is reported as a problem."""
 _RETRY_SECONDS: Final = 1.0
 _EPOCH: Final = 1_700_000_000
@@ -42,73 +42,73 @@ class Secondaries:
     """
 
     def __init__(self, settings: DnsConfig, responder: Responder, store: ZoneStore | None) -> None:
-        self._all = [_secondary(one) for one in settings.secondary]
+        self._all = [_secondary(item) for item in settings.secondary]
         self.primary = responder.signed = Primary(responder, self._all, time.time)
-        self.left_to_others: Collection[str] = ()
+        self.notified_by_peers: Collection[str] = ()
         self._store = store
-        self._serves = bool(settings.listen)
-        zone_for, turn = self.primary.zone_for, asyncio.Lock()
+        self._serving = bool(settings.listen)
+        zone_for, lock = self.primary.zone_for, asyncio.Lock()
         self._notifiers = [
             Notifier(
-                secondary=one,
-                address=to,
-                source=_source(settings.listen, to[0]),
-                zone_of=partial(zone_for, one),
-                turn=turn,
+                secondary=item,
+                address=destination,
+                source=_source_address(settings.listen, destination[0]),
+                zone_of=partial(zone_for, item),
+                send_lock=lock,
             )
-            for one in self._all
-            for to in one.addresses
+            for item in self._all
+            for destination in item.addresses
         ]
         self._tasks: list[asyncio.Task[None]] = []
         self._offset = self._serial = self._highest = 0
-        self._fallen = asyncio.Event()
+        self._serial_decreased = asyncio.Event()
 
     def start(self) -> None:
         """Start sending NOTIFY messages."""
-        self._tasks = [asyncio.create_task(one.run(), name="notify") for one in self._notifiers]
-        if self._store is not None and any(one.catalog for one in self._all):
+        self._tasks = [asyncio.create_task(item.run(), name="notify") for item in self._notifiers]
+        if self._store is not None and any(item.catalog for item in self._all):
             self._tasks.append(asyncio.create_task(self._announce(self._store), name="catalog"))
 
     async def stop(self) -> None:
         """Stop sending NOTIFY messages."""
         tasks = self._tasks
         self._tasks = []
-        self._serves = False
-        await end(*tasks)
+        self._serving = False
+        await cancel_and_wait(*tasks)
 
     @property
     def notified(self) -> tuple[str, ...]:
         """The addresses that this gateway notifies."""
-        return tuple(_text(one) for one in self._notifiers if self._tasks)
+        return tuple(_format_address(item) for item in self._notifiers if self._tasks)
 
-    def follow_state(self, desired: Desired, origins: Iterable[bytes]) -> None:
+    def apply_state(self, state: ConfigState, origins: Iterable[bytes]) -> None:
         """Update the catalog zones. The serial is derived from the state, so all gateways agree."""
-        offset = catalog_offset(desired)
-        serial = desired.revision + offset
+        offset = catalog_offset(state)
+        serial = state.revision + offset
         if serial < self._serial:
-            self._fallen.set()
-        present = {origin: head_key(origin) in desired.records for origin in origins}
+            self._serial_decreased.set()
+        present = {origin: head_key(origin) in state.records for origin in origins}
         changed = self.primary.list_zones(present, serial % (1 << 32) or 1)
-        self._tell_catalogs(changed if offset == self._offset else self._all)
+        self._notify_catalogs(changed if offset == self._offset else self._all)
         self._offset = offset
         self._serial = serial
         self._highest = max(serial, self._highest)
 
-    def follow_zone(self, origin: bytes) -> None:
+    def zone_changed(self, origin: bytes) -> None:
         """Notify secondaries that a zone was updated or deleted."""
-        self.primary.follow(origin)
+        self.primary.record_version(origin)
         for notifier in self._notifiers:
-            self._tell(notifier, origin)
+            self._notify(notifier, origin)
 
-    def _tell_catalogs(self, changed: Collection[Secondary]) -> None:
+    def _notify_catalogs(self, changed: Collection[Secondary]) -> None:
         for notifier in self._notifiers:
             if notifier.secondary in changed and notifier.secondary.catalog is not None:
-                self._tell(notifier, notifier.secondary.catalog)
+                self._notify(notifier, notifier.secondary.catalog)
 
-    def _tell(self, notifier: Notifier, origin: bytes) -> None:
-        if self._serves:
+    def _notify(self, notifier: Notifier, origin: bytes) -> None:
+        if self._serving:
             # At startup, secondaries already have most zones.
-            first = bool(self._tasks) and _text(notifier) not in self.left_to_others
+            first = bool(self._tasks) and _format_address(notifier) not in self.notified_by_peers
             notifier.changed(origin, first=first)
 
     async def _announce(self, store: ZoneStore) -> None:
@@ -118,23 +118,23 @@ class Secondaries:
         because secondaries may hold a serial from before a restore that no gateway observed.
         """
         while True:
-            self._fallen.clear()
+            self._serial_decreased.clear()
             try:
                 await store.raise_catalog_serial(max(self._highest + 1, int(time.time()) - _EPOCH))
             except (Conflict, StateUnavailable):
                 await asyncio.sleep(_RETRY_SECONDS)
             else:
-                await self._fallen.wait()
+                await self._serial_decreased.wait()
 
-    async def ask(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
+    async def query(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
         """Query each secondary of a zone, and return the answers by address."""
-        asked = [one for one in self._notifiers if one.secondary.takes(origin)]
-        found = await asyncio.gather(*(ask_at(one.address, name, rdtype) for one in asked))
-        return dict(zip(map(_text, asked), found, strict=True))
+        targets = [item for item in self._notifiers if item.secondary.may_transfer(origin)]
+        answers = await asyncio.gather(*(query_address(item.address, name, rdtype) for item in targets))
+        return dict(zip(map(_format_address, targets), answers, strict=True))
 
     # ---- status ----
 
-    def of_zone(self, origin: bytes) -> Iterator[dict[str, Any]]:
+    def zone_status(self, origin: bytes) -> Iterator[dict[str, Any]]:
         """Yield a zone's status on each secondary, in the API's format."""
         for notifier in self._notifiers:
             if (copy := notifier.copies.get(origin)) is not None:
@@ -142,10 +142,10 @@ class Secondaries:
                 last = self.primary.last.get(origin, {}).get(notifier.secondary)
                 yield {
                     "name": notifier.secondary.name,
-                    "address": _text(notifier),
+                    "address": _format_address(notifier),
                     "serial": copy.serial,
                     "behind_seconds": None if since is None else round(time.monotonic() - since, 3),
-                    "error": self._fault(notifier, origin) or None,
+                    "error": self._error(notifier, origin) or None,
                     "last_transfer": last
                     and {
                         "kind": last.kind,
@@ -155,22 +155,22 @@ class Secondaries:
                     },
                 }
 
-    def _fault(self, notifier: Notifier, origin: bytes) -> str:
+    def _error(self, notifier: Notifier, origin: bytes) -> str:
         refusal = origin in notifier.behind and self.primary.refusals.get(notifier.secondary)
-        return notifier.copies[origin].fault or (f"is refused with {refusal}" if refusal else "")
+        return notifier.copies[origin].error or (f"is refused with {refusal}" if refusal else "")
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield a single finding that covers all lagging secondaries."""
-        if late := [one for one in self._notifiers if one.lag > LAGGING]:
-            origin = next(iter(late[0].behind))
+        if lagging := [item for item in self._notifiers if item.lag > MAX_LAG_SECONDS]:
+            origin = next(iter(lagging[0].behind))
             facts = {
-                "servers": ", ".join(map(_text, late)),
-                "first": _text(late[0]),
-                "zones": counted(len(late[0].behind), "zone"),
-                "why": self._fault(late[0], origin)
+                "servers": ", ".join(map(_format_address, lagging)),
+                "first": _format_address(lagging[0]),
+                "zones": pluralize(len(lagging[0].behind), "zone"),
+                "why": self._error(lagging[0], origin)
                 or "acknowledges NOTIFY but does not transfer the zone",
             }
-            yield PartFault(SECONDARY_LAGGING, facts)
+            yield Finding(SECONDARY_LAGGING, facts)
 
     def families(self) -> Iterator[Family]:
         """Yield the metrics."""
@@ -180,14 +180,14 @@ class Secondaries:
             "outcome",
             self.primary.counts,
         )
-        sent = sum(one.sent for one in self._notifiers)
+        sent = sum(item.sent for item in self._notifiers)
         yield counter(
             "smartgw_dns_notifies_total", "NOTIFY messages sent to DNS secondaries.", sent
         )
         yield gauge(
             "smartgw_dns_secondary_lag_seconds",
             "Replication lag of the slowest DNS secondary.",
-            max((one.lag for one in self._notifiers), default=0.0),
+            max((item.lag for item in self._notifiers), default=0.0),
         )
 
 
@@ -208,15 +208,15 @@ def _secondary(settings: SecondaryConfig) -> Secondary:
     )
 
 
-def _source(listen: Sequence[str], host: str) -> str | None:
+def _source_address(listen: Sequence[str], host: str) -> str | None:
     """Pick a NOTIFY source address from `dns.listen`, so that secondaries recognize it."""
-    to = ip_address(host)
-    own = (ip_address(split_host_port(address)[0]) for address in listen)
-    fitting = [one for one in own if (one.version, one.is_loopback) == (to.version, to.is_loopback)]
+    destination = ip_address(host)
+    local_addresses = (ip_address(split_host_port(address)[0]) for address in listen)
+    candidates = [item for item in local_addresses if (item.version, item.is_loopback) == (destination.version, destination.is_loopback)]
     # The one with the longest common prefix is probably in the same network.
-    return str(min(fitting, key=lambda one: int(one) ^ int(to))) if fitting else None
+    return str(min(candidates, key=lambda item: int(item) ^ int(destination))) if candidates else None
 
 
-def _text(notifier: Notifier) -> str:
+def _format_address(notifier: Notifier) -> str:
     host, port = notifier.address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -20,21 +20,21 @@ from smartgw.base.os.listeners import DNS_TCP, DNS_UDP, ListeningSocket
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import Networks, split_host_port
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.base.vault import make_vault
+from smartgw.base.telemetry.problem import Finding
+from smartgw.base.vault import load_encryptor
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.features.dns.catalog import Zones
 from smartgw.features.dns.problems import GATEWAY_CLOCK_SKEW, ZONE_REJECTED, ZONES_LOADING
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
-from smartgw.state.desired import Desired
-from smartgw.state.interface import DurableState
+from smartgw.state.desired import ConfigState
+from smartgw.state.interface import StateStore
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.dnssec.signing import CLOCK_TOLERANCE
-from smartgw_dns.forwarder import AT_ONCE, Forwarder
+from smartgw_dns.forwarder import MAX_CONCURRENT_QUERIES, Forwarder
 from smartgw_dns.respond import Responder
-from smartgw_dns.server import CONNECTIONS, Server
+from smartgw_dns.server import MAX_TCP_CONNECTIONS, Server
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.zone import text_of
 from smartgw_hosts.protocol import addresses
@@ -42,12 +42,12 @@ from smartgw_hosts.protocol.identity import Identity
 
 if TYPE_CHECKING:
     # Imported lazily, because most gateways have no secondaries or signed zones.
-    from smartgw.features.dns.keys import SigningUpkeep, ZoneKeys
+    from smartgw.features.dns.keys import SigningScheduler, ZoneKeys
     from smartgw.features.dns.secondaries import Secondaries
 
-SHOWN: Final = 3
+MAX_ZONES_LISTED: Final = 3
 """The maximum number of zones named in a problem message."""
-_COOKIES: Final = b"smartgw/dns-cookies/v1"
+_COOKIE_CONTEXT: Final = b"smartgw/dns-cookies/v1"
 
 _log = logging.getLogger(__name__)
 
@@ -79,42 +79,42 @@ class Nameserver:
         self,
         settings: Settings,
         listeners: Sequence[ListeningSocket],
-        durable: DurableState | None,
+        store: StateStore | None,
         identity: Identity | None,
     ) -> None:
         dns = settings.section(DnsConfig)
-        self.aside = BackgroundExecutor()
+        self.executor = BackgroundExecutor()
         self._settings = settings
-        self._vault = make_vault(settings)
-        self.zones = Zones(self._changed, self.aside, self._vault)
-        self.store = None if durable is None else ZoneStore(durable, self.zones, self.aside)
+        self._encryptor = load_encryptor(settings)
+        self.zones = Zones(self._changed, self.executor, self._encryptor)
+        self.store = None if store is None else ZoneStore(store, self.zones, self.executor)
         self.responder = Responder(_cookie_secret(identity), dns.response_rate_limit, time.time)
         resolvers = [split_host_port(address) for address in dns.resolvers]
-        room = descriptors.auxiliary()
-        self.forwarder = Forwarder(resolvers, at_once=min(AT_ONCE, room)) if resolvers else None
+        spare_descriptors = descriptors.auxiliary_file_limit()
+        self.forwarder = Forwarder(resolvers, max_concurrent=min(MAX_CONCURRENT_QUERIES, spare_descriptors)) if resolvers else None
         self.resolved = {"session": 0, "service": 0}
         self._server: Server | None = None
         if listeners:
             datagram, stream = (
-                [one.socket for one in listeners if one.name == name] for name in (DNS_UDP, DNS_TCP)
+                [item.socket for item in listeners if item.name == name] for name in (DNS_UDP, DNS_TCP)
             )
             pairs = list(zip(datagram, stream, strict=True))
-            self._server = Server(self.responder, pairs, connections=min(CONNECTIONS, room))
+            self._server = Server(self.responder, pairs, connections=min(MAX_TCP_CONNECTIONS, spare_descriptors))
         self._serving: asyncio.Task[None] | None = None
         self._released = False
-        self._vault_keys: dict[str, Sequence[str]] = {}
-        self._upkeep: SigningUpkeep | None = None
+        self._peer_keys: dict[str, Sequence[str]] = {}
+        self._signing_scheduler: SigningScheduler | None = None
         self.secondaries: Secondaries | None = None
         if dns.secondary:
             from smartgw.features.dns import secondaries
 
             self.secondaries = secondaries.Secondaries(dns, self.responder, self.store)
 
-    def follow(self, desired: Desired, origins: Collection[bytes]) -> None:
+    def apply(self, state: ConfigState, origins: Collection[bytes]) -> None:
         """Apply a shared state change that affects these zones."""
-        self.zones.follow(desired, origins)
+        self.zones.apply(state, origins)
         if self.secondaries is not None:
-            self.secondaries.follow_state(desired, origins)
+            self.secondaries.apply_state(state, origins)
 
     async def release(self) -> None:
         """Stop serving the sockets, so that the next generation can take over."""
@@ -122,7 +122,7 @@ class Nameserver:
         if not released and self._serving is not None and self._server is not None:
             await asyncio.gather(self._serving, return_exceptions=True)
             await self._server.stop()
-        for part in (self.secondaries, self._upkeep):
+        for part in (self.secondaries, self._signing_scheduler):
             if part is not None:
                 await part.stop()
 
@@ -137,15 +137,15 @@ class Nameserver:
         before, self.responder.catalog = self.responder.catalog, catalog
         for origin in catalog.zones.differing(before.zones):
             if self.secondaries is not None:
-                self.secondaries.follow_zone(origin)
+                self.secondaries.zone_changed(origin)
             zone = catalog.zones.get(origin)
             needed = isinstance(zone, SignedZone) and self.store is not None and not self._released
-            if needed and self._upkeep is None:
-                from smartgw.features.dns.keys import SigningUpkeep
+            if needed and self._signing_scheduler is None:
+                from smartgw.features.dns.keys import SigningScheduler
 
-                self._upkeep = SigningUpkeep(self.keys)
-            if self._upkeep is not None:
-                self._upkeep.follow(origin, zone)
+                self._signing_scheduler = SigningScheduler(self.keys)
+            if self._signing_scheduler is not None:
+                self._signing_scheduler.update(origin, zone)
         if self._serving is None and self._server is not None and not self._released:
             self._serving = asyncio.create_task(self._serve(self._server), name="dns")
 
@@ -153,8 +153,8 @@ class Nameserver:
         await server.start()
         if self.secondaries is not None:
             self.secondaries.start()
-        where = ", ".join(f"{host} port {port}" for host, port in server.addresses)
-        _log.info("DNS: serving %d zones at %s", self.zones.count, where)
+        listen_text = ", ".join(f"{host} port {port}" for host, port in server.addresses)
+        _log.info("DNS: serving %d zones at %s", self.zones.count, listen_text)
 
     # ---- secondaries and signed zones ----
 
@@ -162,49 +162,49 @@ class Nameserver:
     def keys(self) -> "ZoneKeys":
         """The DNSSEC key manager. Requires a state store."""
         from smartgw.features.dns import keys, survey
-        from smartgw_dns.authority import Authority
+        from smartgw_dns.authority import NameServerClient
 
         assert self.store is not None, "a state bucket must be configured"
-        authority = Authority(
+        resolver = NameServerClient(
             lambda: self.zones.catalog,
             [*map(split_host_port, self.survey_resolvers)],
-            partial(addresses.public, networks=self.survey_networks),
+            partial(addresses.check_public_ip, networks=self.survey_networks),
         )
-        asking = survey.ZoneSurvey(lambda: self.zones.catalog, authority, self.ask_secondaries)
+        zone_survey = survey.ZoneSurvey(lambda: self.zones.catalog, resolver, self.query_secondaries)
         return keys.ZoneKeys(
-            self.store, asking, self.aside, self._vault, lambda: self._vault_keys, time.time
+            self.store, zone_survey, self.executor, self._encryptor, lambda: self._peer_keys, time.time
         )
 
-    def hasten(self, origin: bytes) -> None:
+    def check_soon(self, origin: bytes) -> None:
         """Schedule a prompt check of a signed zone's parent."""
-        if self._upkeep is not None:
-            self._upkeep.hasten(origin)
+        if self._signing_scheduler is not None:
+            self._signing_scheduler.check_soon(origin)
 
-    async def ask_secondaries(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
+    async def query_secondaries(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
         """Query each secondary of a zone, and return the answers by address."""
-        return {} if self.secondaries is None else await self.secondaries.ask(origin, name, rdtype)
+        return {} if self.secondaries is None else await self.secondaries.query(origin, name, rdtype)
 
     def report(self) -> DnsReport:
         """Return the DNS section of this gateway's heartbeat."""
-        vault = self._vault
+        encryptor = self._encryptor
         return DnsReport(
             notifies=() if self.secondaries is None else self.secondaries.notified,
-            vault_keys=() if vault is None else tuple(filter(None, (vault.key_id, vault.second))),
+            vault_keys=() if encryptor is None else tuple(filter(None, (encryptor.key_id, encryptor.second))),
         )
 
-    def hear(self, reports: Iterable[GatewayReport]) -> None:
+    def update_peers(self, reports: Iterable[GatewayReport]) -> None:
         """Process the other gateways' heartbeats. The gateway whose name sorts first notifies
         first.
         """
         # A tenant's remote gateway has no zones.
-        others = {one.name: one.dns for one in reports if one.dns and not one.tenants}
-        before, self._vault_keys = self._vault_keys, {n: r.vault_keys for n, r in others.items()}
-        if self._upkeep is not None and before != self._vault_keys:
-            self._upkeep.reseal()
+        peers = {item.name: item.dns for item in reports if item.dns and not item.tenants}
+        before, self._peer_keys = self._peer_keys, {n: r.vault_keys for n, r in peers.items()}
+        if self._signing_scheduler is not None and before != self._peer_keys:
+            self._signing_scheduler.schedule_reencryption()
         if self.secondaries is not None:
-            own = f"{self._settings.cluster}/{self._settings.gateway}"
-            self.secondaries.left_to_others = {
-                address for name, one in others.items() if name < own for address in one.notifies
+            local_name = f"{self._settings.cluster}/{self._settings.gateway}"
+            self.secondaries.notified_by_peers = {
+                address for name, item in peers.items() if name < local_name for address in item.notifies
             }
 
     # ---- status ----
@@ -214,26 +214,26 @@ class Nameserver:
         """Whether all zones have been loaded."""
         return self.zones.known or self.store is None
 
-    def faults(self) -> Iterator[PartFault]:
+    def errors(self) -> Iterator[Finding]:
         """Yield the current findings for zones, secondaries and DNSSEC."""
-        faults = self.zones.faults
+        errors = self.zones.errors
         if not self.known and self.zones.waiting:
-            yield PartFault(ZONES_LOADING, {"waiting": self.zones.waiting})
-        if faults:
-            names = ", ".join(text_of(origin) for origin in sorted(faults)[:SHOWN])
-            more = f" and {len(faults) - SHOWN} more" if len(faults) > SHOWN else ""
-            facts = {"count": len(faults), "zones": names + more, "why": faults[min(faults)]}
-            yield PartFault(ZONE_REJECTED, facts)
-        parts = [part for part in (self.secondaries, self._upkeep) if part is not None]
+            yield Finding(ZONES_LOADING, {"waiting": self.zones.waiting})
+        if errors:
+            names = ", ".join(text_of(origin) for origin in sorted(errors)[:MAX_ZONES_LISTED])
+            suffix = f" and {len(errors) - MAX_ZONES_LISTED} more" if len(errors) > MAX_ZONES_LISTED else ""
+            facts = {"count": len(errors), "zones": names + suffix, "why": errors[min(errors)]}
+            yield Finding(ZONE_REJECTED, facts)
+        parts = [part for part in (self.secondaries, self._signing_scheduler) if part is not None]
         for part in parts:
             yield from part.faults()
-        bus_time = self.store.durable.bus_time if parts and self.store is not None else None
-        if bus_time is not None and abs(ahead := time.time() - bus_time) > CLOCK_TOLERANCE:
+        nats_time = self.store.state_store.nats_time if parts and self.store is not None else None
+        if nats_time is not None and abs(skew := time.time() - nats_time) > CLOCK_TOLERANCE:
             facts = {
-                "minutes": round(abs(ahead) / 60),
-                "side": "behind" if ahead < 0 else "ahead of",
+                "minutes": round(abs(skew) / 60),
+                "side": "behind" if skew < 0 else "ahead of",
             }
-            yield PartFault(GATEWAY_CLOCK_SKEW, facts)
+            yield Finding(GATEWAY_CLOCK_SKEW, facts)
 
     def status(self) -> dict[str, Any]:
         """Return the DNS section of the gateway status."""
@@ -246,7 +246,7 @@ class Nameserver:
             "zones": self.zones.count,
             "records": self.zones.records,
             "waiting": self.zones.waiting,
-            "errors": {text_of(origin): fault for origin, fault in self.zones.faults.items()},
+            "errors": {text_of(origin): error for origin, error in self.zones.errors.items()},
             "recursion": self.forwarder is not None,
             "queries": 0 if counts is None else counts.queries_udp + counts.queries_tcp,
             "limited": self.responder.rates.limited,
@@ -261,9 +261,9 @@ class Nameserver:
         yield gauge(
             "smartgw_dns_invalid_zones",
             "DNS zones whose latest version is invalid.",
-            len(zones.faults),
+            len(zones.errors),
         )
-        signed = () if self._upkeep is None else self._upkeep.zones.values()
+        signed = () if self._signing_scheduler is None else self._signing_scheduler.zones.values()
         yield gauge(
             "smartgw_dns_signed_zones", "Active DNS zones that are signed with DNSSEC.", len(signed)
         )
@@ -324,4 +324,4 @@ def _cookie_secret(identity: Identity | None) -> bytes:
     if identity is None:
         return secrets.token_bytes(32)
     # This context is never signed for any other purpose, so its signature stays secret.
-    return blake2b(identity.sign(_COOKIES, b""), digest_size=32).digest()
+    return blake2b(identity.sign(_COOKIE_CONTEXT, b""), digest_size=32).digest()

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.features.dns.problems import HOSTNAME_SHADOWED
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.lint import Shadow, shadows
 from smartgw_dns.zones.zone import Zone
 
-NAMES_AT_ONCE: Final = 1000
+SCAN_BATCH_SIZE: Final = 1000
 """The number of names scanned before yielding to the event loop."""
 MAX_SHADOWS: Final = 100
 
@@ -29,19 +29,19 @@ class ShadowMonitor:
             zone = catalog.find(key, 0)
             if zone is self._zones.get(base):
                 continue
-            found: list[Shadow] = []
+            hidden: list[Shadow] = []
             for number, shadow in enumerate(() if zone is None else shadows(zone, key)):
-                if shadow is not None and len(found) < MAX_SHADOWS:
-                    found.append(shadow)
-                if number % NAMES_AT_ONCE == NAMES_AT_ONCE - 1:
+                if shadow is not None and len(hidden) < MAX_SHADOWS:
+                    hidden.append(shadow)
+                if number % SCAN_BATCH_SIZE == SCAN_BATCH_SIZE - 1:
                     await asyncio.sleep(0)
             self._zones[base] = zone
-            self._shadows[base] = found
+            self._shadows[base] = hidden
 
-    def faults(self, holder: Callable[[str], str | None]) -> Iterator[PartFault]:
+    def faults(self, holder: Callable[[str], str | None]) -> Iterator[Finding]:
         """Yield a finding for each hidden name that `holder` maps to an app."""
-        for base, found in self._shadows.items():
-            for label, types in found:
+        for base, hidden in self._shadows.items():
+            for label, types in hidden:
                 app_id = holder(label)
                 if app_id is None:
                     continue
@@ -55,4 +55,4 @@ class ShadowMonitor:
                     if types
                     else f"smartgw zones show {base}",
                 }
-                yield PartFault(HOSTNAME_SHADOWED, facts, Subject(SubjectKind.DOMAIN, hostname))
+                yield Finding(HOSTNAME_SHADOWED, facts, Subject(SubjectKind.DOMAIN, hostname))

@@ -16,11 +16,11 @@ from smartgw.base.hostnames import WILDCARD
 from smartgw.control.api import models
 from smartgw.control.api.models import Model, NextCursor, Page, Time
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Access,
-    Bound,
+    BoundOperation,
     Call,
-    Do,
+    OperationHandler,
     Endpoints,
     Operation,
     Reply,
@@ -31,7 +31,7 @@ from smartgw.control.api.quotas import Metering
 from smartgw.control.api.resources import (
     UNAVAILABLE,
     Records,
-    clash,
+    conflict_error,
     etag_of,
     no_state,
     not_stored,
@@ -43,16 +43,16 @@ from smartgw.features.apps.queries import get_app, name_holder
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints, lifecycle
 from smartgw.features.domains.lifecycle import ClaimState
-from smartgw.features.domains.names import NameRefused, canonical_domain, proven_at
+from smartgw.features.domains.names import NameRefused, canonical_domain, proof_domain
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
-    ProofFault,
+    ProofFailure,
     ProofFinding,
     ProofVerdict,
     cname_target,
 )
-from smartgw.features.domains.public_suffixes import is_public_suffix, registered
+from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
 from smartgw.features.domains.records import (
     DOMAINS,
     TOKEN_BYTES,
@@ -61,13 +61,13 @@ from smartgw.features.domains.records import (
     get_claim,
 )
 from smartgw.proxy.auth.jwt import Role
-from smartgw.state.desired import Desired
-from smartgw.state.interface import Conflict, DurableState, NameTaken, StateUnavailable
+from smartgw.state.desired import ConfigState
+from smartgw.state.interface import Conflict, StateStore, NameTaken, StateUnavailable
 from smartgw.state.kinds import Record
-from smartgw.state.service import reserved
+from smartgw.state.service import reserved_names
 from smartgw_hosts.protocol.ids import check_app_id
 
-_DOMAIN_CURSOR = 2_000
+_MAX_CURSOR_LENGTH = 2_000
 
 
 class DomainListQuery(Page):
@@ -76,7 +76,7 @@ class DomainListQuery(Page):
     cursor: Annotated[
         str,
         Field(
-            pattern=f"^[a-z0-9.]{{0,{_DOMAIN_CURSOR}}}$",
+            pattern=f"^[a-z0-9.]{{0,{_MAX_CURSOR_LENGTH}}}$",
             description="The `next_cursor` from the previous page.",
             examples=[""],
         ),
@@ -128,7 +128,7 @@ class DomainCheck(Model):
     at: Time
     proof: DomainProof
     verdict: ProofVerdict
-    reason: ProofFault | None
+    reason: ProofFailure | None
     observed: str = Field(
         description="The unexpected value, name, server or address that the check found."
     )
@@ -155,7 +155,7 @@ class Domain(Model):
         examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"],
     )
     checks: dict[str, DomainCheck] = Field(description="The check results, keyed by cluster.")
-    reason: ProofFault | None = Field(description="Why verification is failing.")
+    reason: ProofFailure | None = Field(description="Why verification is failing.")
     hint: str = Field(description="What to do next. Empty if no action is needed.")
     next_check_at: Time | None
     etag: str
@@ -173,10 +173,10 @@ class DomainList(Model):
 if TYPE_CHECKING:
     from smartgw.features.domains.service import DomainWatcher
 
-_ATTEMPTS: Final = 6
-_MOST_CLAIMS: Final = 1_000
+_MAX_ATTEMPTS: Final = 6
+_MAX_SESSION_CLAIMS: Final = 1_000
 """Sessions cannot add claims once an app has this many, in any state."""
-_EXPLAINED: Final = 5
+_MAX_EXPLAINED_CLAIMS: Final = 5
 """Maximum number of claims that `explain` shows."""
 _UNKNOWN = ResponseSpec(404, "The app has no such domain.", models.Error)
 _PATH: Final = "/api/v3/apps/{app_id}/domains/{domain}"
@@ -195,19 +195,19 @@ class Domains(Endpoints, tag="domains"):
         self._watcher = watcher
         self._audit = gateway.audit
         self._records = Records(
-            durable=lambda: gateway.durable,
+            store=lambda: gateway.store,
             audit=gateway.audit,
             kind=DOMAINS,
             name="domain",
             shown=self._json,
         )
         if metering is not None:
-            shared = ("read_domain", "put_domain", "check_domain")
+            session_operations = ("read_domain", "put_domain", "check_domain")
             self.bounds = tuple(
-                _for_sessions(operation, do, metering)
-                if operation.name in shared
-                else (operation, do)
-                for operation, do in self.bounds
+                _for_sessions(operation, handler, metering)
+                if operation.name in session_operations
+                else (operation, handler)
+                for operation, handler in self.bounds
             )
 
     @endpoint(
@@ -215,7 +215,7 @@ class Domains(Endpoints, tag="domains"):
         "/api/v3/domains",
         ResponseSpec(200, "A page of domains.", DomainList),
         UNAVAILABLE,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def list_domains(self, call: Call, query: DomainListQuery) -> Reply:
         """List custom domains.
@@ -223,16 +223,16 @@ class Domains(Endpoints, tag="domains"):
         Results are sorted by domain. Hostnames that a service set directly on an app are not
         included.
         """
-        await _read_suffixes()
+        await _load_public_suffixes()
 
-        def wanted(record: Record) -> bool:
+        def matches(record: Record) -> bool:
             return (
                 isinstance(record, DomainClaim)
                 and query.app_id in (None, record.app_id)
                 and query.state in (None, record.state)
             )
 
-        return await self._records.page(call, "domains", wanted)
+        return await self._records.page(call, "domains", matches)
 
     @endpoint(
         "GET",
@@ -270,79 +270,79 @@ class Domains(Endpoints, tag="domains"):
         moves once this app proves ownership through DNS.
         """
         app_id, domain = await self._subject(call)
-        watcher, durable = self._known()
+        watcher, store = self._require_state()
         key = domain_key(domain, app_id)
         if call.service.role is Role.SESSION:
-            known = get_claim(durable.desired, domain, app_id) is not None
-            _check_session(body, 0 if known else watcher.of_app(app_id))
-        for _ in range(_ATTEMPTS):
+            exists = get_claim(store.state, domain, app_id) is not None
+            _check_session(body, 0 if exists else watcher.claim_count(app_id))
+        for _ in range(_MAX_ATTEMPTS):
             try:
-                if get_app(durable.desired, app_id) is None:
-                    await durable.look()
-                desired = durable.desired
-                if get_app(desired, app_id) is None:
+                if get_app(store.state, app_id) is None:
+                    await store.sync()
+                state = store.state
+                if get_app(state, app_id) is None:
                     message = f"app {app_id} is not registered; register it first"
                     raise ApiError(404, "unknown_app", message)
-                if body.source is not None and name_holder(desired, domain) != app_id:
-                    await self._transfer(call, durable, domain, body.source, app_id)
-                    desired = durable.desired
-                stored = desired.stored(key)
+                if body.source is not None and name_holder(state, domain) != app_id:
+                    await self._transfer(call, store, domain, body.source, app_id)
+                    state = store.state
+                stored = state.stored(key)
                 before = None if stored is None else stored.record
                 assert before is None or isinstance(before, DomainClaim)
-                if name_holder(desired, domain) == app_id and (before is None or not before.served):
-                    raise _taken(
+                if name_holder(state, domain) == app_id and (before is None or not before.served):
+                    raise _name_taken(
                         f"{domain} is already one of the app's hostnames and needs no proof"
                     )
-                await self._contest(watcher, before, mapped=body.mapped)
+                await self._check_contested(watcher, before, mapped=body.mapped)
                 claim = requested_claim(before, domain, app_id, mapped=body.mapped)
                 if stored is not None and claim == before:
-                    return Reply(self._records.json(desired, stored), 200, etag_of(stored))
-                after = await durable.write(claim, 0 if stored is None else stored.revision)
+                    return Reply(self._records.json(state, stored), 200, etag_of(stored))
+                after = await store.write(claim, 0 if stored is None else stored.revision)
             except Conflict:
-                await self._look(durable)
+                await self._sync(store)
                 continue
             except NameTaken:
-                raise _taken(f"another app has {domain}") from None
+                raise _name_taken(f"another app has {domain}") from None
             except StateUnavailable as error:
                 raise not_stored(error) from None
-            watcher.hurry(key)
-            old = None if stored is None else self._records.json(desired, stored)
-            new = self._records.json(durable.desired, after)
+            watcher.check_soon(key)
+            old = None if stored is None else self._records.json(state, stored)
+            new = self._records.json(store.state, after)
             subject = {"app_id": app_id, "domain": domain}
-            await self._audit.note(call.service, call.request_id, "domain.put", subject, old, new)
+            await self._audit.record(call.service, call.request_id, "domain.put", subject, old, new)
             return Reply(new, 201 if stored is None else 200, etag_of(after))
-        raise clash()
+        raise conflict_error()
 
     async def _transfer(
-        self, call: Call, durable: DurableState, domain: str, source: str, app_id: str
+        self, call: Call, store: StateStore, domain: str, source: str, app_id: str
     ) -> None:
         """Move a domain to another app. It keeps its token, so its DNS records stay valid.
 
         The new claim is stored before the old one is deleted. If this fails in between, the next
         check still finds the proof.
         """
-        desired = durable.desired
-        claim, gone = moved_claims(desired, domain, source, app_id, {})
-        stored = desired.stored(domain_key(domain, source))
-        own = desired.stored(domain_key(domain, app_id))
+        state = store.state
+        claim, released = moved_claims(state, domain, source, app_id, {})
+        stored = state.stored(domain_key(domain, source))
+        existing = state.stored(domain_key(domain, app_id))
         assert stored is not None, "a served domain must have a stored claim"
         pending = replace(claim, state=ClaimState.PENDING)
-        claimed = await durable.write(pending, 0 if own is None else own.revision)
-        await durable.write(gone, stored.revision)
-        await durable.write(claim, claimed.revision)
+        claimed = await store.write(pending, 0 if existing is None else existing.revision)
+        await store.write(released, stored.revision)
+        await store.write(claim, claimed.revision)
         subject = {"app_id": app_id, "domain": domain}
-        await self._audit.note(
+        await self._audit.record(
             call.service, call.request_id, "domain.move", subject, {"app_id": source}, subject
         )
 
-    async def _contest(
+    async def _check_contested(
         self, watcher: "DomainWatcher", claim: DomainClaim | None, *, mapped: bool
     ) -> None:
         """Raise ApiError if another app still holds the domain that this claim has proven."""
         if not mapped or claim is None or claim.state is not ClaimState.PROVEN:
             return
-        if await watcher.held(claim, claim.proof or DomainProof.FILE):
-            raise _taken(
+        if await watcher.is_held_by_other(claim, claim.proof or DomainProof.FILE):
+            raise _name_taken(
                 f"another app has {claim.domain}, and its record is still in DNS; remove the "
                 "smartgw records that do not belong to this app, then try again"
             )
@@ -361,20 +361,20 @@ class Domains(Endpoints, tag="domains"):
         Use this after changing DNS records. Each domain can be checked once every 10 seconds.
         """
         app_id, domain = await self._subject(call)
-        watcher, durable = self._known()
+        watcher, store = self._require_state()
         key = domain_key(domain, app_id)
-        if get_claim(durable.desired, domain, app_id) is None:
-            await self._look(durable)
-        claim = get_claim(durable.desired, domain, app_id)
+        if get_claim(store.state, domain, app_id) is None:
+            await self._sync(store)
+        claim = get_claim(store.state, domain, app_id)
         if claim is None:
             raise ApiError(404, "unknown_domain", f"{app_id} has no domain {domain}")
-        wait = watcher.wait(key)
+        wait = watcher.cooldown(key)
         if wait > 0:
             raise ApiError(
                 429,
                 "checked_too_recently",
                 f"{domain} was checked a moment ago; try again in {ceil(wait)} s",
-                fields={"Retry-After": str(ceil(wait))},
+                headers={"Retry-After": str(ceil(wait))},
             )
         try:
             await watcher.check(key)
@@ -390,30 +390,30 @@ class Domains(Endpoints, tag="domains"):
         apply.
         """
         app_id, domain = await self._subject(call)
-        _, durable = self._known()
+        _, store = self._require_state()
         key = domain_key(domain, app_id)
-        for _ in range(_ATTEMPTS):
-            await self._look(durable)
-            stored = durable.desired.stored(key)
+        for _ in range(_MAX_ATTEMPTS):
+            await self._sync(store)
+            stored = store.state.stored(key)
             if stored is None or not isinstance(stored.record, DomainClaim):
                 raise ApiError(404, "unknown_domain", f"{app_id} has no domain {domain}")
             claim = stored.record
-            gone = released_claim(claim)
-            if gone == claim:
+            released = released_claim(claim)
+            if released == claim:
                 return Reply(None, 204)
-            old = self._records.json(durable.desired, stored)
+            old = self._records.json(store.state, stored)
             try:
-                await durable.write(gone, stored.revision)
+                await store.write(released, stored.revision)
             except Conflict:
                 continue
             except StateUnavailable as error:
                 raise not_stored(error) from None
             subject = {"app_id": app_id, "domain": domain}
-            await self._audit.note(
+            await self._audit.record(
                 call.service, call.request_id, "domain.delete", subject, old, None
             )
             return Reply(None, 204)
-        raise clash()
+        raise conflict_error()
 
     async def app_deleted(self, app_id: str) -> None:
         """Release a deleted app's claims, so that a new app with the same ID does not
@@ -428,35 +428,35 @@ class Domains(Endpoints, tag="domains"):
 
     def explain(self, hostname: str) -> list[dict[str, str]]:
         """Describe the claims for an unknown hostname and why each one is not served."""
-        watcher, durable = self._watcher(), self._gateway.durable
-        if watcher is None or durable is None:
+        watcher, store = self._watcher(), self._gateway.store
+        if watcher is None or store is None:
             return []
-        found: list[dict[str, str]] = []
+        steps: list[dict[str, str]] = []
         for domain in (hostname, f"{WILDCARD}{hostname.partition('.')[2]}"):
-            for key in watcher.claims(domain)[:_EXPLAINED]:
-                stored = durable.desired.stored(key)
+            for key in watcher.claims(domain)[:_MAX_EXPLAINED_CLAIMS]:
+                stored = store.state.stored(key)
                 if stored is not None:
-                    claim = self._records.json(durable.desired, stored)
+                    claim = self._records.json(store.state, stored)
                     result = f"{domain} is claimed by {claim['app_id']}, {claim['state']}"
                     result += f": {claim['hint']}" if claim["hint"] else ""
-                    found.append({"step": "domain", "result": result})
-        return found
+                    steps.append({"step": "domain", "result": result})
+        return steps
 
     # ---- steps ----
 
-    def _known(self) -> "tuple[DomainWatcher, DurableState]":
-        watcher, durable = self._watcher(), self._gateway.durable
-        if watcher is None or durable is None:
+    def _require_state(self) -> "tuple[DomainWatcher, StateStore]":
+        watcher, store = self._watcher(), self._gateway.store
+        if watcher is None or store is None:
             raise no_state()
-        if durable.age is None:
+        if store.age is None:
             raise unavailable(
                 "the shared state is not loaded yet because NATS has not been reachable"
             )
-        return watcher, durable
+        return watcher, store
 
-    async def _look(self, durable: DurableState) -> None:
+    async def _sync(self, store: StateStore) -> None:
         try:
-            await durable.look()
+            await store.sync()
         except StateUnavailable as error:
             raise not_stored(error) from None
 
@@ -466,32 +466,32 @@ class Domains(Endpoints, tag="domains"):
             app_id = check_app_id(call.path["app_id"])
         except ValueError as error:
             raise ApiError(400, "bad_parameter", str(error), parameter="app_id") from None
-        await _read_suffixes()
+        await _load_public_suffixes()
         try:
             domain = canonical_domain(
-                call.path["domain"], reserved(self._gateway.settings), is_public_suffix
+                call.path["domain"], reserved_names(self._gateway.settings), is_public_suffix
             )
-        except NameRefused as refused:
-            more = {"cause": refused.fault.value}
-            raise ApiError(400, "bad_domain", str(refused), parameter="domain", more=more) from None
+        except NameRefused as rejection:
+            details = {"cause": rejection.reason.value}
+            raise ApiError(400, "bad_domain", str(rejection), parameter="domain", extra_fields=details) from None
         return app_id, domain
 
-    def _json(self, desired: Desired, claim: DomainClaim) -> dict[str, Any]:
+    def _json(self, state: ConfigState, claim: DomainClaim) -> dict[str, Any]:
         watcher = self._watcher()
-        zone = claim.zone or registered(proven_at(claim.domain))
+        zone = claim.zone or registered_domain(proof_domain(claim.domain))
         base = self._gateway.settings.base_domains[0]
-        records = hints.expected(claim.domain, claim.app_id, claim.token, base, zone)
+        records = hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone)
         missing = [
-            look for _, look in claim.looks if look.finding.verdict is not ProofVerdict.PROVEN
+            result for _, result in claim.looks if result.finding.verdict is not ProofVerdict.PROVEN
         ]
         proof, finding = (
             (missing[0].proof, missing[0].finding) if missing else (DomainProof.TXT, PROVEN)
         )
-        if claim.proof is not None and claim.state in lifecycle.OVER:
+        if claim.proof is not None and claim.state in lifecycle.ENDED_STATES:
             # Report a released domain as taken too, if another app now has it.
-            taken = name_holder(desired, claim.domain) not in (None, claim.app_id)
+            taken = name_holder(state, claim.domain) not in (None, claim.app_id)
             claim = replace(claim, taken=claim.taken or taken)
-        due = None if watcher is None else watcher.next_look(domain_key(claim.domain, claim.app_id))
+        due = None if watcher is None else watcher.next_check_at(domain_key(claim.domain, claim.app_id))
         return {
             "domain": claim.domain,
             "app_id": claim.app_id,
@@ -516,13 +516,13 @@ class Domains(Endpoints, tag="domains"):
             "target": cname_target(claim.token, base) if claim.token else "",
             "checks": {
                 cluster: {
-                    "at": rfc3339(look.at),
-                    "proof": look.proof.value,
-                    "verdict": look.finding.verdict.value,
-                    "reason": look.finding.reason and look.finding.reason.value,
-                    "observed": look.finding.seen,
+                    "at": rfc3339(result.at),
+                    "proof": result.proof.value,
+                    "verdict": result.finding.verdict.value,
+                    "reason": result.finding.reason and result.finding.reason.value,
+                    "observed": result.finding.seen,
                 }
-                for cluster, look in claim.looks
+                for cluster, result in claim.looks
             },
             "reason": finding.reason and finding.reason.value,
             "hint": self._hint(claim, proof, finding, records),
@@ -534,28 +534,28 @@ class Domains(Endpoints, tag="domains"):
         claim: DomainClaim,
         proof: DomainProof,
         finding: ProofFinding,
-        records: tuple[hints.Expected, ...],
+        records: tuple[hints.ProofRecord, ...],
     ) -> str:
         if claim.taken:
             return "another app has since proven the domain; claim it again to get it back"
-        if claim.state in lifecycle.OVER:
+        if claim.state in lifecycle.ENDED_STATES:
             return "claim the domain again; its records stay the same for 30 days"
         if finding.reason is not None:
-            seen = [name for name, look in claim.looks if look.finding == PROVEN]
-            missing = [name for name, look in claim.looks if look.finding != PROVEN]
-            told = hints.hint(finding, proof, records)
+            verified = [name for name, result in claim.looks if result.finding == PROVEN]
+            missing = [name for name, result in claim.looks if result.finding != PROVEN]
+            advice = hints.hint(finding, proof, records)
             # After a DNS fix, one cluster sees the change before the others.
-            both = f"verified by {' and '.join(seen)}, but not yet by {' and '.join(missing)}: "
-            return both + told if seen else told
+            prefix = f"verified by {' and '.join(verified)}, but not yet by {' and '.join(missing)}: "
+            return prefix + advice if verified else advice
         if claim.state is ClaimState.PROVEN and claim.mapped:
             return "ownership is proven, but another app has the domain; claim it again for details"
         if claim.state is ClaimState.PROVEN:
             return "ownership is proven; a service must map the domain before it is served"
         watcher = self._watcher()
-        need = 1 if watcher is None else watcher.quorum
-        if claim.looks and not claim.served and len(claim.looks) < need:
+        required = 1 if watcher is None else watcher.quorum
+        if claim.looks and not claim.served and len(claim.looks) < required:
             return (
-                f"verified by {len(claim.looks)} cluster(s), but {need} are required "
+                f"verified by {len(claim.looks)} cluster(s), but {required} are required "
                 "(domains.quorum)"
             )
         return ""
@@ -567,10 +567,10 @@ def requested_claim(
     """Return an app's claim after it requests a domain. See `lifecycle.request` for `held`."""
     now = time.time()
     token = base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
-    after = lifecycle.ask(
+    after = lifecycle.request(
         None if before is None else before.life, now, token, mapped=mapped, held=held
     )
-    if before is None or before.token != after.token or before.state in lifecycle.OVER:
+    if before is None or before.token != after.token or before.state in lifecycle.ENDED_STATES:
         return DomainClaim(domain, app_id, after.token, after.state, mapped, since=now, asked=now)
     return replace(before, state=after.state, mapped=after.mapped, since=after.since)
 
@@ -582,7 +582,7 @@ def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainCl
 
 
 def moved_claims(
-    desired: Desired, domain: str, source: str, app_id: str, written: Mapping[str, object]
+    state: ConfigState, domain: str, source: str, app_id: str, written: Mapping[str, object]
 ) -> tuple[DomainClaim, DomainClaim]:
     """Return the claims of `app_id` and of `source` after a served domain has moved between them.
 
@@ -591,43 +591,43 @@ def moved_claims(
     Raises:
         ApiError: The apps belong to different tenants, or `source` does not serve the domain.
     """
-    old = get_app(desired, source)
-    new = written.get(app_key(app_id), get_app(desired, app_id))
+    old = get_app(state, source)
+    new = written.get(app_key(app_id), get_app(state, app_id))
     if old is None or not isinstance(new, App) or old.tenant is None or old.tenant != new.tenant:
-        raise _taken(f"{source} and {app_id} do not belong to the same tenant")
-    held = get_claim(desired, domain, source)
+        raise _name_taken(f"{source} and {app_id} do not belong to the same tenant")
+    held = get_claim(state, domain, source)
     if held is None or not held.served:
-        raise _taken(f"cannot move {domain} because {source} does not serve it")
+        raise _name_taken(f"cannot move {domain} because {source} does not serve it")
     now = time.time()
     claim = replace(held, app_id=app_id, mapped=True, since=now, asked=now)
     return claim, released_claim(held, app_deleted=True)
 
 
-async def _read_suffixes() -> None:
+async def _load_public_suffixes() -> None:
     """Load the public suffix list in a thread, because it would block the event loop."""
     await asyncio.to_thread(is_public_suffix, "com")
 
 
-def _for_sessions(operation: Operation, do: Do, metering: Metering) -> Bound:
+def _for_sessions(operation: Operation, handler: OperationHandler, metering: Metering) -> BoundOperation:
     """Allow sessions to call an operation, charging each call as one DNS query."""
 
-    async def charged(call: Call) -> Reply | web.StreamResponse:
+    async def metered_handler(call: Call) -> Reply | web.StreamResponse:
         if call.service.role is Role.SESSION:
             await metering.charge(call.request, call.service, 1)
-        return await do(call)
+        return await handler(call)
 
-    return replace(operation, access=Access.SIGNED_IN), charged
+    return replace(operation, access=Access.SIGNED_IN), metered_handler
 
 
-def _check_session(wanted: DomainWrite, claims: int) -> None:
+def _check_session(body: DomainWrite, claims: int) -> None:
     """Raise ApiError if a session makes a service-only request or the app has too many claims."""
-    if wanted.mapped or wanted.source is not None:
+    if body.mapped or body.source is not None:
         message = 'only a service can map a domain; send {"mapped": false}'
         raise ApiError(403, "not_allowed", message)
-    if claims >= _MOST_CLAIMS:
+    if claims >= _MAX_SESSION_CLAIMS:
         message = f"the app already has {claims} domains; only a service can claim more"
         raise ApiError(403, "not_allowed", message)
 
 
-def _taken(message: str) -> ApiError:
+def _name_taken(message: str) -> ApiError:
     return ApiError(409, "name_taken", message)

@@ -6,19 +6,19 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from smartgw.cli.client import (
-    GATEWAY,
+    GATEWAY_OPTIONS,
     LONG_TIMEOUT,
-    WHERE,
-    ApiAnswer,
+    GATEWAY_SELECTION_HELP,
+    ApiResponse,
     ApiClient,
     action,
     connect,
-    done,
+    response_body,
     segment,
     suggestion,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import listing, print_result, show
+from smartgw.cli.output import listing, print_result, print_lines
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
@@ -26,7 +26,7 @@ EXAMPLES = f"""\
 them. Every gateway serves the domain within two seconds of its verification. Ctrl-C only stops
 waiting: the gateways keep checking for 7 days.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw domains create shop.example.com --app shop
   smartgw domains create example.com www.example.com --app shop
@@ -35,10 +35,10 @@ examples:
   smartgw domains show shop.example.com
   smartgw domains delete shop.example.com
 """
-_EVERY: Final = 1.0
+_POLL_SECONDS: Final = 1.0
 """Seconds between polls of the gateway. A new check is requested every `_CHECK_SECONDS`."""
-_LOOK: Final = 10.5
-_AGREED: Final = 6.0
+_CHECK_SECONDS: Final = 10.5
+_QUORUM_TIMEOUT: Final = 6.0
 """Seconds to wait for the remaining clusters after one cluster has found a proof."""
 
 
@@ -47,10 +47,10 @@ _APP = argument("--app", metavar="APP", help="app ID, if several apps claim the 
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run `check`, `show` or `remove`."""
+    """Run `check`, `print_lines` or `remove`."""
     api = connect(args)
-    found = [_act(api, args, domain) for domain in args.domains]
-    return print_result(args, {"domains": found}, ())
+    domains = [_run_action(api, args, domain) for domain in args.domains]
+    return print_result(args, {"domains": domains}, ())
 
 
 # ---- one domain ----
@@ -60,12 +60,12 @@ def _path(app: str, domain: str) -> str:
     return f"/api/v3/apps/{segment(app)}/domains/{segment(domain)}"
 
 
-def _act(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[str, Any]:
+def _run_action(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[str, Any]:
     path = _path(args.app or _app_of(api, domain), domain)
     if args.action == "delete":
         api.delete(path)
         if not args.json:
-            show(
+            print_lines(
                 [
                     (
                         f"{domain} is no longer served. If you add it again, its DNS records stay "
@@ -74,42 +74,42 @@ def _act(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[str, Any
                 ]
             )
         return {"removed": domain}
-    found: dict[str, Any] = (
-        _look(api, path, quiet=args.json) if args.action == "check" else api.get(path)
+    claim: dict[str, Any] = (
+        _check_and_wait(api, path, quiet=args.json) if args.action == "check" else api.get(path)
     )
     if not args.json:
         if args.action == "show":
-            show(_records([found], every=True))
-        show(_seen(found))
-    return found
+            print_lines(_instructions([claim], show_all=True))
+        print_lines(_status_lines(claim))
+    return claim
 
 
-def _look(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
+def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
     """Request a check of a domain, and return the result once the clusters agree."""
     answer = _check(api, path)
     if answer.status == 429:
         # The record may have been corrected since the last check.
-        wait = min(_LOOK, float(answer.fields.get("retry-after", _LOOK)))
+        wait = min(_CHECK_SECONDS, float(answer.headers.get("retry-after", _CHECK_SECONDS)))
         if not quiet:
-            show([f"checked a moment ago; the next check is in {wait:.0f} s"])
+            print_lines([f"checked a moment ago; the next check is in {wait:.0f} s"])
         time.sleep(wait)
         answer = _check(api, path)
-    done(answer, (200, 429))
-    until = time.monotonic() + _AGREED
+    response_body(answer, (200, 429))
+    deadline = time.monotonic() + _QUORUM_TIMEOUT
     while True:
-        found: dict[str, Any] = api.get(path)
-        if not _half_seen(found) or time.monotonic() > until:
-            return found
-        time.sleep(_EVERY)
+        claim: dict[str, Any] = api.get(path)
+        if not _awaits_quorum(claim) or time.monotonic() > deadline:
+            return claim
+        time.sleep(_POLL_SECONDS)
 
 
-def _half_seen(one: Mapping[str, Any]) -> bool:
+def _awaits_quorum(claim: Mapping[str, Any]) -> bool:
     """Return whether some clusters have found a proof, but not yet enough of them."""
-    found = any(look["verdict"] == "proven" for look in one["checks"].values())
-    return found and one["state"] == "pending"
+    proven = any(result["verdict"] == "proven" for result in claim["checks"].values())
+    return proven and claim["state"] == "pending"
 
 
-def _check(api: ApiClient, path: str) -> ApiAnswer:
+def _check(api: ApiClient, path: str) -> ApiResponse:
     """Ask the gateway to check a domain now."""
     # Unresponsive name servers can make the check outlast the normal API timeout.
     return api.with_timeout(LONG_TIMEOUT).request("POST", f"{path}/check")
@@ -118,14 +118,14 @@ def _check(api: ApiClient, path: str) -> ApiAnswer:
 def _app_of(api: ApiClient, domain: str) -> str:
     """Return the app that claims a domain, if there is exactly one."""
     name = domain.lower().removesuffix(".")
-    claims = [one for one in _all(api, None) if one["domain"] == name]
-    live = [one for one in claims if one["state"] not in ("released", "expired")] or claims
+    claims = [claim for claim in _iter_domains(api, None) if claim["domain"] == name]
+    live = [claim for claim in claims if claim["state"] not in ("released", "expired")] or claims
     if not live:
         raise CommandError(
             f"no app claims {domain}; run: smartgw domains create {domain} --app APP"
         )
     if len(live) > 1:
-        apps = ", ".join(one["app_id"] for one in live)
+        apps = ", ".join(claim["app_id"] for claim in live)
         raise CommandError(f"several apps claim {domain}: {apps}; choose one with --app")
     return str(live[0]["app_id"])
 
@@ -136,18 +136,18 @@ def _app_of(api: ApiClient, domain: str) -> str:
 def _add(args: argparse.Namespace) -> int:
     api = connect(args)
     _register(api, args.app)
-    found = [_claim(api, args.app, domain, args.source) for domain in args.domains]
-    waiting = [one for one in found if not one["served"]]
+    domains = [_claim(api, args.app, domain, args.source) for domain in args.domains]
+    waiting = [claim for claim in domains if not claim["served"]]
     if not args.json:
-        show(_records(waiting, every=False))
+        print_lines(_instructions(waiting, show_all=False))
     if not args.no_wait:
-        found = _wait(api, args, found)
-    return print_result(args, {"domains": found}, ())
+        domains = _wait(api, args, domains)
+    return print_result(args, {"domains": domains}, ())
 
 
 def _claim(api: ApiClient, app: str, domain: str, source: str | None = None) -> dict[str, Any]:
-    wanted = {"mapped": True} | ({} if source is None else {"from": source})
-    return dict(api.put(_path(app, domain), wanted))
+    body = {"mapped": True} | ({} if source is None else {"from": source})
+    return dict(api.put(_path(app, domain), body))
 
 
 def _register(api: ApiClient, app: str) -> None:
@@ -162,75 +162,75 @@ def _register(api: ApiClient, app: str) -> None:
         )
     answer = api.create(path, {})
     if answer.status != 412:
-        done(answer, (200, 201))
+        response_body(answer, (200, 201))
 
 
 def _wait(
-    api: ApiClient, args: argparse.Namespace, found: Sequence[dict[str, Any]]
+    api: ApiClient, args: argparse.Namespace, domains: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
     """Wait until all domains are served, printing each new result."""
-    after = {one["domain"]: one for one in found}
-    said: dict[str, str] = {}
-    for domain, one in after.items():
-        if one["checks"] and not one["served"]:
+    latest = {claim["domain"]: claim for claim in domains}
+    printed: dict[str, str] = {}
+    for domain, claim in latest.items():
+        if claim["checks"] and not claim["served"]:
             # The claim already existed, so the record may have been set since the last check.
             path = _path(args.app, domain)
             _check(api, path)
-            after[domain] = api.get(path)
-    looked = time.monotonic()
+            latest[domain] = api.get(path)
+    checked_at = time.monotonic()
     while True:
-        for domain, one in after.items():
-            text = " ".join(_seen(one))
-            if not args.json and said.get(domain) != text and (one["served"] or one["checks"]):
-                show([f"{time.strftime('%H:%M:%S')}  {text}"])
-                said[domain] = text
-        missing = [domain for domain, one in after.items() if not one["served"]]
+        for domain, claim in latest.items():
+            text = " ".join(_status_lines(claim))
+            if not args.json and printed.get(domain) != text and (claim["served"] or claim["checks"]):
+                print_lines([f"{time.strftime('%H:%M:%S')}  {text}"])
+                printed[domain] = text
+        missing = [domain for domain, claim in latest.items() if not claim["served"]]
         if not missing:
-            return list(after.values())
-        time.sleep(_EVERY)
-        again = time.monotonic() - looked >= _LOOK
-        if again:
-            looked = time.monotonic()
+            return list(latest.values())
+        time.sleep(_POLL_SECONDS)
+        recheck = time.monotonic() - checked_at >= _CHECK_SECONDS
+        if recheck:
+            checked_at = time.monotonic()
         for domain in missing:
             path = _path(args.app, domain)
-            if after[domain]["state"] == "proven":
+            if latest[domain]["state"] == "proven":
                 # Another app has the domain. Claiming it again fails with an explanation.
-                after[domain] = _claim(api, args.app, domain)
+                latest[domain] = _claim(api, args.app, domain)
                 continue
-            if again:
+            if recheck:
                 _check(api, path)
-            after[domain] = api.get(path)
+            latest[domain] = api.get(path)
 
 
 # ---- output ----
 
 
-def _records(found: Sequence[Mapping[str, Any]], *, every: bool) -> Iterator[str]:
+def _instructions(domains: Sequence[Mapping[str, Any]], *, show_all: bool) -> Iterator[str]:
     """Yield instructions for the DNS records: all options, or only the simplest one."""
-    for one in found:
-        possible = one["expected"]
-        if not possible:
+    for claim in domains:
+        options = claim["expected"]
+        if not options:
             continue
-        domain, zone = one["domain"], one["zone"]
-        shown = possible if every else possible[:1]
-        which = "this record" if len(shown) == 1 else "ONE of these records"
-        yield f"{domain}: set {which} in the zone {zone}"
+        domain, zone = claim["domain"], claim["zone"]
+        selected = options if show_all else options[:1]
+        phrase = "this record" if len(selected) == 1 else "ONE of these records"
+        yield f"{domain}: set {phrase} in the zone {zone}"
         yield ""
-        for record in shown:
+        for record in selected:
             yield f"  {record['text']}:"
             if record["type"] == "file":
-                yield from _form("file", "URL", record["name"], record["value"])
+                yield from _record_lines("file", "URL", record["name"], record["value"])
             else:
-                yield from _form(record["type"], "Name", record["host"], record["value"])
-        if possible[0]["type"] != "CNAME":
+                yield from _record_lines(record["type"], "Name", record["host"], record["value"])
+        if options[0]["type"] != "CNAME":
             yield "  and this record routes its traffic to the gateways:"
             if domain == zone:
-                yield from _form(
-                    "ALIAS, or CNAME if your provider allows it", "Name", "@", one["target"]
+                yield from _record_lines(
+                    "ALIAS, or CNAME if your provider allows it", "Name", "@", claim["target"]
                 )
             else:
-                yield from _form("CNAME", "Name", domain.removesuffix(f".{zone}"), one["target"])
-        elif not every:
+                yield from _record_lines("CNAME", "Name", domain.removesuffix(f".{zone}"), claim["target"])
+        elif not show_all:
             yield (
                 "  If the site is live elsewhere or behind a CDN, see: smartgw domains show "
                 f"{domain}"
@@ -238,45 +238,45 @@ def _records(found: Sequence[Mapping[str, Any]], *, every: bool) -> Iterator[str
             yield ""
 
 
-def _form(kind: str, what: str, name: str, value: str) -> Iterator[str]:
+def _record_lines(kind: str, label: str, name: str, value: str) -> Iterator[str]:
     yield f"    Type   {kind}"
-    yield f"    {what:<5}  {name}"
+    yield f"    {label:<5}  {name}"
     # Without the trailing dot, many providers treat the value as relative to the zone.
     yield f"    Value  {value}{'' if kind in ('TXT', 'file') else '.'}"
     yield ""
 
 
-def _seen(one: Mapping[str, Any]) -> Iterator[str]:
-    domain, state = one["domain"], one["state"]
-    if one["served"] and state == "active":
-        yield f"{domain} is served by {one['app_id']}"
-    elif one["served"]:
+def _status_lines(claim: Mapping[str, Any]) -> Iterator[str]:
+    domain, state = claim["domain"], claim["state"]
+    if claim["served"] and state == "active":
+        yield f"{domain} is served by {claim['app_id']}"
+    elif claim["served"]:
         yield (
-            f"{domain} is still served by {one['app_id']}, but its proof is missing: {one['hint']}"
+            f"{domain} is still served by {claim['app_id']}, but its proof is missing: {claim['hint']}"
         )
-    elif one["checks"]:
-        yield f"{domain} is {state}: {one['hint'] or 'nothing is missing'}"
+    elif claim["checks"]:
+        yield f"{domain} is {state}: {claim['hint'] or 'nothing is missing'}"
     else:
         yield f"{domain} is {state} and has not been checked yet"
 
 
-def _all(api: ApiClient, app: str | None) -> Iterator[dict[str, Any]]:
+def _iter_domains(api: ApiClient, app: str | None) -> Iterator[dict[str, Any]]:
     for page in api.pages("/api/v3/domains", {"app_id": app} if app else None):
         yield from page["domains"]
 
 
 def _list(args: argparse.Namespace) -> int:
     api = connect(args)
-    found = list(_all(api, args.app))
-    rows = [(one["domain"], one["app_id"], one["state"], one["hint"] or "-") for one in found]
-    nothing = "No custom domains. To add one, run: smartgw domains create DOMAIN --app APP"
-    lines = listing(("DOMAIN", "APP", "STATE", "MISSING"), rows, nothing)
-    return print_result(args, {"domains": found}, lines) or api.report_absent("domains")
+    domains = list(_iter_domains(api, args.app))
+    rows = [(claim["domain"], claim["app_id"], claim["state"], claim["hint"] or "-") for claim in domains]
+    empty_message = "No custom domains. To add one, run: smartgw domains create DOMAIN --app APP"
+    lines = listing(("DOMAIN", "APP", "STATE", "MISSING"), rows, empty_message)
+    return print_result(args, {"domains": domains}, lines) or api.report_unreachable("domains")
 
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     actions={
         "create": action(

@@ -5,8 +5,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from smartgw.base.settings.values import split_host_port
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.api.operations import Bound
+from smartgw.base.telemetry.problem import Finding
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.apps.feature import AppsFeature
@@ -15,8 +15,8 @@ from smartgw.features.domains.api import Domains
 from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
 from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS
 from smartgw.features.domains.settings import DomainsConfig
-from smartgw.state.desired import Desired, StateDifference
-from smartgw.state.service import reserved
+from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.service import reserved_names
 from smartgw_hosts.protocol import addresses
 
 if TYPE_CHECKING:
@@ -51,13 +51,13 @@ class DomainsFeature(Feature):
         apps.deletion_hooks.append(self._api.app_deleted)
         apps.explain_hostname = self._api.explain
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return self._api.bounds
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         needed = changed.of(DOMAINS) or changed.of(PROBERS) or self.running_watcher is not None
         if needed and (watcher := self.watcher()) is not None:
-            watcher.follow(state, changed)
+            watcher.apply(state, changed)
 
     async def stop(self) -> None:
         if self.running_watcher is not None:
@@ -66,35 +66,35 @@ class DomainsFeature(Feature):
     def watcher(self) -> "DomainWatcher | None":
         """Return the domain watcher, creating it on first use. None if there is no state store."""
         context = self.context
-        if self.running_watcher is None and context.durable is not None:
+        if self.running_watcher is None and context.store is not None:
             # Imported lazily, because most gateways have no custom domains.
             from smartgw.features.domains.prober import ProofProber
             from smartgw.features.domains.service import DomainWatcher
-            from smartgw_dns.authority import Authority
+            from smartgw_dns.authority import NameServerClient
 
             settings = context.settings
             config = settings.section(DomainsConfig)
             zones = context.feature(DnsFeature).nameserver.zones
-            public = partial(addresses.public, networks=config.private_networks)
+            check_address = partial(addresses.check_public_ip, networks=config.private_networks)
             resolvers = [*map(split_host_port, config.resolvers)]
             prober = ProofProber(
-                Authority(lambda: zones.catalog, resolvers, public),
-                public,
+                NameServerClient(lambda: zones.catalog, resolvers, check_address),
+                check_address,
                 lambda: context.settings.base_domains,
-                lambda: reserved(context.settings),
+                lambda: reserved_names(context.settings),
             )
 
             def quorum() -> int:
-                known = context.view.clusters
-                several = known is not None and len(known.clusters) > 1
-                return config.quorum or (2 if several else 1)
+                cluster_list = context.view.clusters
+                multi_cluster = cluster_list is not None and len(cluster_list.clusters) > 1
+                return config.quorum or (2 if multi_cluster else 1)
 
             self.running_watcher = DomainWatcher(
-                context.durable, prober, settings.cluster, settings.gateway, quorum
+                context.store, prober, settings.cluster, settings.gateway, quorum
             )
         return self.running_watcher
 
-    def faults(self) -> Iterable[PartFault]:
+    def findings(self) -> Iterable[Finding]:
         watcher = self.running_watcher
         return () if watcher is None else watcher.faults(self.context.settings.base_domains[0])
 

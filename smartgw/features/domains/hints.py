@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from smartgw.features.domains import proofs
-from smartgw.features.domains.names import proven_at
-from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding
+from smartgw.features.domains.names import proof_domain
+from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
+class ProofRecord:
     """A DNS record as DNS providers ask for it, or the URL and content of a proof file.
 
     Attributes:
@@ -26,109 +26,109 @@ class Expected:
     text: str
 
 
-def expected(domain: str, app_id: str, token: str, base: str, zone: str) -> tuple[Expected, ...]:
+def expected_records(domain: str, app_id: str, token: str, base: str, zone: str) -> tuple[ProofRecord, ...]:
     """Return the records that can prove a domain, simplest first. Any one of them is enough."""
-    name = proven_at(domain)
-    txt = Expected(
+    name = proof_domain(domain)
+    txt = ProofRecord(
         DomainProof.TXT,
         "TXT",
-        *_places(proofs.txt_name(domain), zone),
+        *_host_and_name(proofs.txt_name(domain), zone),
         proofs.txt_value(token),
         "proves ownership without changing where traffic goes",
     )
-    delegation = Expected(
+    delegation = ProofRecord(
         DomainProof.DELEGATION,
         "CNAME",
-        *_places(proofs.delegation_name(domain), zone),
+        *_host_and_name(proofs.delegation_name(domain), zone),
         proofs.delegation_target(token, base),
         "proves ownership and lets the gateways obtain certificates",
     )
-    cname = Expected(
+    cname = ProofRecord(
         DomainProof.CNAME,
         "CNAME",
-        *_places(name, zone),
+        *_host_and_name(name, zone),
         proofs.cname_target(token, base),
         "proves ownership and routes traffic to the gateways",
     )
-    file = Expected(
+    file = ProofRecord(
         proof=DomainProof.FILE,
         type="file",
         host="",
-        name=f"http://{name}{proofs.FILE_FOLDER}{token}",
+        name=f"http://{name}{proofs.PROOF_PATH_PREFIX}{token}",
         value=proofs.file_content(token, app_id),
         text="proves ownership if you cannot change DNS",
     )
     # A CNAME cannot coexist with the other records at a zone apex (RFC 1034 3.6.2).
-    found = (txt, delegation, file) if name == zone else (cname, txt, delegation, file)
+    candidates = (txt, delegation, file) if name == zone else (cname, txt, delegation, file)
     possible = proofs.possible_proofs(domain)
-    return tuple(record for record in found if record.proof in possible)
+    return tuple(record for record in candidates if record.proof in possible)
 
 
-def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[Expected]) -> str:
+def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecord]) -> str:
     """Return advice for a failed check, or "" if the domain is proven."""
     if finding.reason is None or not records:
         return ""
-    wanted = next((record for record in records if record.proof is proof), records[0])
+    expected_record = next((record for record in records if record.proof is proof), records[0])
     seen = finding.seen
-    set_it = _set(wanted)
+    instruction = _instruction(expected_record)
     match finding.reason:
-        case ProofFault.NOTHING_THERE:
-            return f"no record was found yet: {_set(records[0])}"
-        case ProofFault.OTHER_VALUE:
-            return f"{wanted.name} has the wrong value {seen}: {set_it}"
-        case ProofFault.ALTERED:
-            return f"the value was altered to {seen}: {set_it}, without quotes"
-        case ProofFault.WRONG_NAME:
-            return f"the record has the wrong name {seen}: delete it, and {set_it}"
-        case ProofFault.SHARED_TARGET:
-            return f"{seen} is shared by all apps and does not prove ownership: {set_it}"
-        case ProofFault.NO_CNAME:
+        case ProofFailure.NOT_FOUND:
+            return f"no record was found yet: {_instruction(records[0])}"
+        case ProofFailure.OTHER_VALUE:
+            return f"{expected_record.name} has the wrong value {seen}: {instruction}"
+        case ProofFailure.ALTERED:
+            return f"the value was altered to {seen}: {instruction}, without quotes"
+        case ProofFailure.WRONG_NAME:
+            return f"the record has the wrong name {seen}: delete it, and {instruction}"
+        case ProofFailure.SHARED_TARGET:
+            return f"{seen} is shared by all apps and does not prove ownership: {instruction}"
+        case ProofFailure.NO_CNAME:
             return (
                 "the name has address records but no CNAME, which is typical of a CDN or "
                 "CNAME flattening: "
-            ) + _dns(records)
-        case ProofFault.LOOP:
-            return f"the CNAME chain of {wanted.name} loops or is too long: {set_it}"
-        case ProofFault.NOT_EVERYWHERE:
+            ) + _txt_instruction(records)
+        case ProofFailure.LOOP:
+            return f"the CNAME chain of {expected_record.name} loops or is too long: {instruction}"
+        case ProofFailure.NOT_PROPAGATED:
             return (
                 f"the record is missing on some name servers ({seen}): wait, or contact your DNS "
                 "provider"
             )
-        case ProofFault.REMEMBERED:
+        case ProofFailure.STALE_CACHE:
             return (
                 "all name servers have the record, but resolvers still cache the old answer: "
                 "wait for its TTL to expire"
             )
-        case ProofFault.NO_ANSWER:
+        case ProofFailure.NO_ANSWER:
             return (
                 "the domain's name servers do not answer: check that the domain is registered "
                 "and that they are running"
             )
-        case ProofFault.DNSSEC_BOGUS:
+        case ProofFailure.DNSSEC_BOGUS:
             return (
                 "the domain's DNSSEC signatures are invalid: sign the zone again, or remove its "
                 "DS record"
             )
-        case ProofFault.HTTP_ANSWER:
+        case ProofFailure.HTTP_ANSWER:
             return (
-                f"{wanted.name} returned {seen}: make it return 200 with the expected file content"
+                f"{expected_record.name} returned {seen}: make it return 200 with the expected file content"
             )
-        case ProofFault.HTTP_UNREACHABLE:
-            return f"no web server answers for {wanted.name} ({seen}): start it, or {_dns(records)}"
-        case ProofFault.ADDRESS_REFUSED:
-            return f"the domain resolves to {seen}, which is not a public address: {_dns(records)}"
+        case ProofFailure.HTTP_UNREACHABLE:
+            return f"no web server answers for {expected_record.name} ({seen}): start it, or {_txt_instruction(records)}"
+        case ProofFailure.ADDRESS_REFUSED:
+            return f"the domain resolves to {seen}, which is not a public address: {_txt_instruction(records)}"
 
 
-def _dns(records: Sequence[Expected]) -> str:
-    return _set(next((one for one in records if one.proof is DomainProof.TXT), records[0]))
+def _txt_instruction(records: Sequence[ProofRecord]) -> str:
+    return _instruction(next((record for record in records if record.proof is DomainProof.TXT), records[0]))
 
 
-def _set(record: Expected) -> str:
+def _instruction(record: ProofRecord) -> str:
     """Return the instruction for a record. A trailing dot keeps a CNAME target absolute."""
     return f"set {record.type} {record.host} to {record.value}{'.' * (record.type == 'CNAME')}"
 
 
-def _places(name: str, zone: str) -> tuple[str, str]:
+def _host_and_name(name: str, zone: str) -> tuple[str, str]:
     """Return a name both relative to its zone and fully qualified."""
     if name == zone:
         return "@", name

@@ -9,13 +9,13 @@ from smartgw.features.domains.proofs import DomainProof, ProofVerdict
 MINUTE: Final = 60
 HOUR: Final = 3_600
 DAY: Final = 86_400
-FIRST_WAIT: Final = 60
-WAIT_FACTOR: Final = 1.5
-LONGEST_WAIT: Final = 4 * HOUR
-EXPIRES: Final = 7 * DAY
+FIRST_BACKOFF_SECONDS: Final = 60
+BACKOFF_FACTOR: Final = 1.5
+MAX_BACKOFF_SECONDS: Final = 4 * HOUR
+GRACE_SECONDS: Final = 7 * DAY
 """How long a claim may wait for its first proof, or stay served after losing its proof."""
-FORGOTTEN: Final = 30 * DAY
-ASKED_EVERY: Final = 10
+RETENTION_SECONDS: Final = 30 * DAY
+MIN_CHECK_INTERVAL: Final = 10
 """The minimum number of seconds between two manually requested checks of a domain."""
 
 
@@ -32,11 +32,11 @@ class ClaimState(StrEnum):
 
 
 SERVED: Final = frozenset((ClaimState.ACTIVE, ClaimState.FAILING))
-OVER: Final = frozenset((ClaimState.EXPIRED, ClaimState.RELEASED))
+ENDED_STATES: Final = frozenset((ClaimState.EXPIRED, ClaimState.RELEASED))
 
 
 @dataclass(frozen=True, slots=True)
-class Life:
+class ClaimLifecycle:
     """The lifecycle state of a claim. Times are in Unix seconds.
 
     Attributes:
@@ -51,9 +51,9 @@ class Life:
     state: ClaimState
     mapped: bool
     since: float
-    next_look: float | None
+    next_check: float | None
     token: str
-    looks: int = 0
+    failed_checks: int = 0
     proof: DomainProof | None = None
 
     @property
@@ -61,128 +61,128 @@ class Life:
         """Whether requests for the domain go to the app."""
         return self.state in SERVED
 
-    def forgotten(self, now: float) -> bool:
+    def is_deletable(self, now: float) -> bool:
         """Return whether the claim ended long enough ago to be deleted."""
-        over = self.state in OVER or self.state is ClaimState.MOVED
-        return over and now >= self.since + FORGOTTEN
+        ended = self.state in ENDED_STATES or self.state is ClaimState.MOVED
+        return ended and now >= self.since + RETENTION_SECONDS
 
 
-def ask(life: Life | None, now: float, token: str, *, mapped: bool, held: bool = False) -> Life:
+def request(claim: ClaimLifecycle | None, now: float, token: str, *, mapped: bool, held: bool = False) -> ClaimLifecycle:
     """Return a claim's state after an app requests its domain.
 
     `token` is used if the claim needs a new one. `held` means that another app keeps the domain.
     """
-    if life is None or life.forgotten(now):
-        return Life(state=ClaimState.PENDING, mapped=mapped, since=now, next_look=now, token=token)
-    if life.state in OVER:
-        return Life(
+    if claim is None or claim.is_deletable(now):
+        return ClaimLifecycle(state=ClaimState.PENDING, mapped=mapped, since=now, next_check=now, token=token)
+    if claim.state in ENDED_STATES:
+        return ClaimLifecycle(
             state=ClaimState.PENDING,
             mapped=mapped,
             since=now,
-            next_look=now,
-            token=life.token or token,
+            next_check=now,
+            token=claim.token or token,
         )
     if not mapped:
-        return life
-    if life.state is ClaimState.PROVEN and not held:
-        return replace(life, mapped=True, state=ClaimState.ACTIVE, since=now)
-    return replace(life, mapped=True)
+        return claim
+    if claim.state is ClaimState.PROVEN and not held:
+        return replace(claim, mapped=True, state=ClaimState.ACTIVE, since=now)
+    return replace(claim, mapped=True)
 
 
-def look(
-    life: Life,
+def apply_check(
+    claim: ClaimLifecycle,
     now: float,
     verdict: ProofVerdict,
     *,
     proof: DomainProof | None = None,
-    asked: bool = False,
+    requested: bool = False,
     held: bool = False,
-) -> Life | None:
+) -> ClaimLifecycle | None:
     """Return a claim's state after a check, or None if the claim can be deleted.
 
     Args:
         requested: Whether the check was requested manually.
         held: Whether another app keeps the domain.
     """
-    if life.state in OVER:
-        return None if life.forgotten(now) else life
+    if claim.state in ENDED_STATES:
+        return None if claim.is_deletable(now) else claim
     if verdict is ProofVerdict.PROVEN:
-        state = ClaimState.ACTIVE if life.mapped and not held else ClaimState.PROVEN
-        since = life.since if state is life.state else now
+        state = ClaimState.ACTIVE if claim.mapped and not held else ClaimState.PROVEN
+        since = claim.since if state is claim.state else now
         return replace(
-            life, state=state, since=since, next_look=now + DAY, looks=0, proof=proof or life.proof
+            claim, state=state, since=since, next_check=now + DAY, failed_checks=0, proof=proof or claim.proof
         )
-    if life.forgotten(now):
+    if claim.is_deletable(now):
         return None
-    gone = verdict is ProofVerdict.GONE
-    match life.state:
+    missing = verdict is ProofVerdict.GONE
+    match claim.state:
         case ClaimState.PENDING:
-            return _wait(life, now, gone=gone, asked=asked)
-        case ClaimState.PROVEN if gone:
-            return _wait(replace(life, state=ClaimState.PENDING, since=now), now, gone=True)
-        case ClaimState.ACTIVE if gone:
-            return replace(life, state=ClaimState.FAILING, since=now, next_look=now + HOUR)
-        case ClaimState.FAILING if gone and now >= life.since + EXPIRES:
-            return replace(life, state=ClaimState.MOVED, since=now, next_look=now + DAY)
+            return _back_off(claim, now, missing=missing, requested=requested)
+        case ClaimState.PROVEN if missing:
+            return _back_off(replace(claim, state=ClaimState.PENDING, since=now), now, missing=True)
+        case ClaimState.ACTIVE if missing:
+            return replace(claim, state=ClaimState.FAILING, since=now, next_check=now + HOUR)
+        case ClaimState.FAILING if missing and now >= claim.since + GRACE_SECONDS:
+            return replace(claim, state=ClaimState.MOVED, since=now, next_check=now + DAY)
         case ClaimState.MOVED:
-            return replace(life, next_look=min(now + DAY, life.since + FORGOTTEN))
-    return replace(life, next_look=now + HOUR)
+            return replace(claim, next_check=min(now + DAY, claim.since + RETENTION_SECONDS))
+    return replace(claim, next_check=now + HOUR)
 
 
-def release(life: Life, now: float, *, app_deleted: bool = False) -> Life:
+def release(claim: ClaimLifecycle, now: float, *, app_deleted: bool = False) -> ClaimLifecycle:
     """Return a claim's state after its app releases it.
 
     Deleting the app also invalidates the token, so that old DNS records cannot prove ownership for
     a new app with the same ID.
     """
-    token = "" if app_deleted else life.token
-    if life.state in OVER:
-        return replace(life, token=token)
-    return replace(life, state=ClaimState.RELEASED, since=now, next_look=None, token=token)
+    token = "" if app_deleted else claim.token
+    if claim.state in ENDED_STATES:
+        return replace(claim, token=token)
+    return replace(claim, state=ClaimState.RELEASED, since=now, next_check=None, token=token)
 
 
-def resume(life: Life, now: float) -> Life:
+def resume(claim: ClaimLifecycle, now: float) -> ClaimLifecycle:
     """Compute the next check time for a claim that was loaded from the store.
 
     Checks with an unchanged result are not stored, so the schedule is replayed from `since`. That
     gives the same times on all gateways.
     """
-    if life.state in OVER:
-        return replace(life, next_look=None)
-    if life.state is ClaimState.PENDING:
-        due, looks = life.since, 0
-        while due < now - LONGEST_WAIT:
-            looks += 1
-            pause = _pause(looks)
+    if claim.state in ENDED_STATES:
+        return replace(claim, next_check=None)
+    if claim.state is ClaimState.PENDING:
+        due, failed_checks = claim.since, 0
+        while due < now - MAX_BACKOFF_SECONDS:
+            failed_checks += 1
+            pause = _backoff(failed_checks)
             # Skip equal intervals in one step, because `since` can be arbitrarily old.
-            alike = int((now - due) // pause) if pause == LONGEST_WAIT else 1
-            looks += alike - 1
-            due += alike * pause
-        return replace(life, next_look=due, looks=looks)
-    every = HOUR if life.state is ClaimState.FAILING else DAY
-    return replace(life, next_look=life.since + every * max(1, -(-(now - life.since) // every)))
+            steps = int((now - due) // pause) if pause == MAX_BACKOFF_SECONDS else 1
+            failed_checks += steps - 1
+            due += steps * pause
+        return replace(claim, next_check=due, failed_checks=failed_checks)
+    interval = HOUR if claim.state is ClaimState.FAILING else DAY
+    return replace(claim, next_check=claim.since + interval * max(1, -(-(now - claim.since) // interval)))
 
 
-def _wait(life: Life, now: float, *, gone: bool, asked: bool = False) -> Life:
-    end = life.since + EXPIRES
-    if gone and now >= end:
-        return replace(life, state=ClaimState.EXPIRED, since=now, next_look=None)
-    looks = 1 if asked else life.looks + 1
-    due = now + _pause(looks)
-    return replace(life, looks=looks, next_look=due if now >= end else min(due, end))
+def _back_off(claim: ClaimLifecycle, now: float, *, missing: bool, requested: bool = False) -> ClaimLifecycle:
+    end = claim.since + GRACE_SECONDS
+    if missing and now >= end:
+        return replace(claim, state=ClaimState.EXPIRED, since=now, next_check=None)
+    failed_checks = 1 if requested else claim.failed_checks + 1
+    due = now + _backoff(failed_checks)
+    return replace(claim, failed_checks=failed_checks, next_check=due if now >= end else min(due, end))
 
 
-def _pause(looks: int) -> float:
+def _backoff(failed_checks: int) -> float:
     """Return the backoff interval after this many failed checks."""
-    return min(LONGEST_WAIT, FIRST_WAIT * WAIT_FACTOR ** min(looks - 1, 50))
+    return min(MAX_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * BACKOFF_FACTOR ** min(failed_checks - 1, 50))
 
 
 # ---- a domain that another app has (7.8) ----
 
 
-def moves(
-    holder: Life | None,
-    seen: ProofVerdict,
+def should_move(
+    holder: ClaimLifecycle | None,
+    holder_verdict: ProofVerdict,
     *,
     vouched: bool = False,
     same_tenant: bool = False,
@@ -203,4 +203,4 @@ def moves(
     if holder is None or not holder.served:
         return True
     # A file proof does not count here, because the holder itself serves the domain.
-    return holder.proof is DomainProof.FILE or seen is not ProofVerdict.PROVEN
+    return holder.proof is DomainProof.FILE or holder_verdict is not ProofVerdict.PROVEN

@@ -20,7 +20,7 @@ _FULL_STOPS = str.maketrans("\u3002\uff0e\uff61", "...")
 _ENDS_IN_NUMBER = re.compile(r"(?:[^\s/:?#@\[\]%\\<>^|]*\.)?(?:[0-9]+|0x[0-9a-f]*)\.?\Z")
 
 
-class NameFault(StrEnum):
+class DomainNameError(StrEnum):
     """The reason why a domain name is rejected. The first matching reason applies."""
 
     IP_ADDRESS = "ip_address"
@@ -34,9 +34,9 @@ class NameFault(StrEnum):
 class NameRefused(ValueError):
     """The domain name is invalid."""
 
-    def __init__(self, fault: NameFault, detail: str) -> None:
+    def __init__(self, reason: DomainNameError, detail: str) -> None:
         super().__init__(detail)
-        self.fault = fault
+        self.reason = reason
 
 
 def canonical_domain(text: str, reserved: Reserved, is_public_suffix: Callable[[str], bool]) -> str:
@@ -46,29 +46,29 @@ def canonical_domain(text: str, reserved: Reserved, is_public_suffix: Callable[[
     """
     if len(text) > MAX_HOSTNAME:
         raise NameRefused(
-            NameFault.BAD_NAME, f"the domain is longer than {MAX_HOSTNAME} characters"
+            DomainNameError.BAD_NAME, f"the domain is longer than {MAX_HOSTNAME} characters"
         )
-    if _reads_as_address(text):
+    if _parses_as_address(text):
         raise NameRefused(
-            NameFault.IP_ADDRESS, f"{text!a} is an IP address, or browsers would parse it as one"
+            DomainNameError.IP_ADDRESS, f"{text!a} is an IP address, or browsers would parse it as one"
         )
     wildcard = WILDCARD if text.startswith(WILDCARD) else ""
     name = _labels(text.removeprefix(wildcard).removesuffix("."))
     if len(wildcard + name) > HOSTNAME_BYTES:
         raise NameRefused(
-            NameFault.BAD_NAME, f"the domain is longer than {HOSTNAME_BYTES} bytes as A-labels"
+            DomainNameError.BAD_NAME, f"the domain is longer than {HOSTNAME_BYTES} bytes as A-labels"
         )
-    top = name.rpartition(".")[2]
-    if top in SPECIAL_USE:
-        raise NameRefused(NameFault.SPECIAL_USE, f"names in .{top} are not in the public DNS")
-    if top == name:
+    tld = name.rpartition(".")[2]
+    if tld in SPECIAL_USE:
+        raise NameRefused(DomainNameError.SPECIAL_USE, f"names in .{tld} are not in the public DNS")
+    if tld == name:
         raise NameRefused(
-            NameFault.SINGLE_LABEL,
+            DomainNameError.SINGLE_LABEL,
             f"{name} has only one label; use a full domain name such as shop.example.com",
         )
     if reserved.has_hostname(name):
         raise NameRefused(
-            NameFault.OWN_NAME,
+            DomainNameError.OWN_NAME,
             (
                 f"{name} is reserved for the gateways; to use a name under a base domain, set the "
                 "app's label"
@@ -76,7 +76,7 @@ def canonical_domain(text: str, reserved: Reserved, is_public_suffix: Callable[[
         )
     if is_public_suffix(name):
         raise NameRefused(
-            NameFault.PUBLIC_SUFFIX, f"{name} is a public suffix; use a domain registered under it"
+            DomainNameError.PUBLIC_SUFFIX, f"{name} is a public suffix; use a domain registered under it"
         )
     return wildcard + name
 
@@ -86,7 +86,7 @@ def is_wildcard(domain: str) -> bool:
     return domain.startswith(WILDCARD)
 
 
-def proven_at(domain: str) -> str:
+def proof_domain(domain: str) -> str:
     """Return the name at which ownership is proven: the domain without any leading `*.`."""
     return domain.removeprefix(WILDCARD)
 
@@ -95,10 +95,10 @@ def _labels(name: str) -> str:
     try:
         return ".".join(map(canonical_label, name.split(".")))
     except ValueError as error:
-        raise NameRefused(NameFault.BAD_NAME, str(error)) from None
+        raise NameRefused(DomainNameError.BAD_NAME, str(error)) from None
 
 
-def _reads_as_address(text: str) -> bool:
+def _parses_as_address(text: str) -> bool:
     """Return whether browsers would parse a name as an IP address, including full-width digits."""
     host = unicodedata.normalize("NFKC", text.translate(_FULL_STOPS)).lower()
     if _ENDS_IN_NUMBER.match(host):

@@ -11,54 +11,54 @@ from typing import Final, Protocol
 import aiohttp
 
 from smartgw.base.hostnames import HOSTNAME_BYTES
-from smartgw.base.http_client import GivenAddresses
+from smartgw.base.http_client import DelegatingResolver
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.domains import proofs
-from smartgw.features.domains.names import proven_at
+from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import (
     MAX_FILE_BYTES,
     PROVEN,
-    AliasLook,
+    AliasCheck,
     DomainProof,
-    FileLook,
+    FileCheck,
     HttpAnswer,
-    ProofFault,
+    ProofFailure,
     ProofFinding,
     ProofVerdict,
 )
-from smartgw.features.domains.public_suffixes import registered
-from smartgw_dns.authority import Authority
+from smartgw.features.domains.public_suffixes import registered_domain
+from smartgw_dns.authority import NameServerClient
 from smartgw_dns.dns_answer import DnsAnswer
 
-SECONDS: Final = 5.0
+FETCH_TIMEOUT: Final = 5.0
 """Seconds allowed for fetching the file, including redirects."""
 _HEAD_BYTES: Final = 8_190
 
 Resolve = Callable[[str], Awaitable[tuple[str, ...]]]
-Judge = Callable[[str], str | None]
+AddressCheck = Callable[[str], str | None]
 
 
 class DestinationRefused(OSError):
     """The name resolves only to addresses that must not be dialed."""
 
 
-async def fetch(look: FileLook, resolve: Resolve, judge: Judge) -> ProofFinding:
+async def fetch(check: FileCheck, resolve: Resolve, check_address: AddressCheck) -> ProofFinding:
     """Fetch a proof file, following redirects, and return the result.
 
     Each request uses a new connection without cookies, proxies or decompression. The TLS
     certificate is not verified, because the file itself is the proof.
     """
 
-    async def judged(host: str) -> list[str]:
-        found = await resolve(host)
-        allowed = [ip for ip in found if judge(ip) is None]
+    async def resolve_allowed(host: str) -> list[str]:
+        results = await resolve(host)
+        allowed = [ip for ip in results if check_address(ip) is None]
         if not allowed:
-            raise DestinationRefused(found[0]) if found else OSError("the name has no address")
+            raise DestinationRefused(results[0]) if results else OSError("the name has no address")
         return allowed
 
     # Creating an SSL context here would block the event loop for tens of milliseconds.
     connector = aiohttp.TCPConnector(
-        force_close=True, resolver=GivenAddresses(judged), use_dns_cache=False, ssl=False
+        force_close=True, resolver=DelegatingResolver(resolve_allowed), use_dns_cache=False, ssl=False
     )
     async with aiohttp.ClientSession(
         connector=connector,
@@ -70,13 +70,13 @@ async def fetch(look: FileLook, resolve: Resolve, judge: Judge) -> ProofFinding:
         headers={"Accept-Encoding": "identity", "User-Agent": "smartgw-domains"},
     ) as session:
         try:
-            async with asyncio.timeout(SECONDS):
+            async with asyncio.timeout(FETCH_TIMEOUT):
                 while True:
-                    finding = look.take(await _get(session, look.url))
+                    finding = check.feed(await _get(session, check.url))
                     if finding is not None:
                         return finding
         except TimeoutError:
-            finding = look.take(HttpAnswer(fault="timeout"))
+            finding = check.feed(HttpAnswer(fault="timeout"))
             assert finding is not None, "a timeout always ends the check"
             return finding
 
@@ -100,9 +100,9 @@ async def _get(session: aiohttp.ClientSession, url: str) -> HttpAnswer:
         return HttpAnswer(fault=type(error).__name__)
 
 
-LONGEST: Final = 60.0
+CHECK_TIMEOUT: Final = 60.0
 """Seconds allowed for checking all proofs, including time queued for busy name servers."""
-_CUT_SHORT: Final = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
+_TIMED_OUT: Final = ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.NO_ANSWER)
 
 
 class Claim(Protocol):
@@ -119,7 +119,7 @@ class Claim(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class CheckResult:
     """The result of a check: the deciding proof, its finding and the domain's zone."""
 
     proof: DomainProof
@@ -136,17 +136,17 @@ class ProofProber:
 
     def __init__(
         self,
-        authority: Authority,
-        judge: Judge,
+        resolver: NameServerClient,
+        check_address: AddressCheck,
         bases: Callable[[], Sequence[str]],
         reserved: Callable[[], Reserved],
     ) -> None:
-        self._authority = authority
-        self._judge = judge
+        self._resolver = resolver
+        self._check_address = check_address
         self._bases = bases
         self._reserved = reserved
 
-    async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
+    async def check(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
         """Check a claim's last successful proof, then the others until one succeeds.
 
         `only` restricts the check to one proof. On timeout, the unfinished proof is unclear and the
@@ -156,50 +156,50 @@ class ProofProber:
         zones: set[str] = set()
         findings: dict[DomainProof, ProofFinding] = {}
         try:
-            async with asyncio.timeout(LONGEST):
+            async with asyncio.timeout(CHECK_TIMEOUT):
                 for proof in sorted(possible, key=lambda proof: proof is not claim.proof):
-                    findings[proof] = _CUT_SHORT
-                    findings[proof] = await self._look_at(proof, claim, zones)
+                    findings[proof] = _TIMED_OUT
+                    findings[proof] = await self._check_proof(proof, claim, zones)
                     if findings[proof] == PROVEN:
                         break
         except TimeoutError:
             pass
-        proof, finding = proofs.best(findings, claim.proof)
-        return Seen(proof, finding, min(zones, key=len, default=""))
+        proof, finding = proofs.decisive_finding(findings, claim.proof)
+        return CheckResult(proof, finding, min(zones, key=len, default=""))
 
-    async def _look_at(self, proof: DomainProof, claim: Claim, zones: set[str]) -> ProofFinding:
+    async def _check_proof(self, proof: DomainProof, claim: Claim, zones: set[str]) -> ProofFinding:
         match proof:
             case DomainProof.TXT:
-                return await self._txt(claim, zones)
+                return await self._check_txt(claim, zones)
             case DomainProof.CNAME:
                 targets = [proofs.cname_target(claim.token, base) for base in self._bases()]
-                return await self._alias(
+                return await self._check_alias(
                     claim, proof, name=claim.domain, rdtype="A", targets=targets, zones=zones
                 )
             case DomainProof.DELEGATION:
                 name = proofs.delegation_name(claim.domain)
                 targets = [proofs.delegation_target(claim.token, base) for base in self._bases()]
-                return await self._alias(claim, proof, name, "CNAME", targets, zones)
+                return await self._check_alias(claim, proof, name, "CNAME", targets, zones)
             case DomainProof.FILE:
-                return await self._file(claim)
+                return await self._check_file(claim)
 
-    async def _txt(self, claim: Claim, zones: set[str]) -> ProofFinding:
+    async def _check_txt(self, claim: Claim, zones: set[str]) -> ProofFinding:
         name = proofs.txt_name(claim.domain)
-        zone, answers = await self._ask(name, "TXT", zones)
-        finding = proofs.judge_servers(claim.token, answers)
+        zone, answers = await self._query(name, "TXT", zones)
+        finding = proofs.evaluate_servers(claim.token, answers)
         if finding is None:
-            said = await self._authority.resolve(name, "TXT")
-            return proofs.judge_resolver(claim.token, said)
+            response = await self._resolver.resolve(name, "TXT")
+            return proofs.evaluate_resolver(claim.token, response)
         if finding.verdict is not ProofVerdict.GONE or claim.proof is not None:
             return finding
         texts = {
-            wrong: [t for a in (await self._ask(wrong, "TXT"))[1].values() for t in a.texts]
-            for wrong in proofs.wrong_names(claim.domain, zone, DomainProof.TXT)
-            if len(wrong) <= HOSTNAME_BYTES
+            wrong_name: [t for a in (await self._query(wrong_name, "TXT"))[1].values() for t in a.texts]
+            for wrong_name in proofs.wrong_names(claim.domain, zone, DomainProof.TXT)
+            if len(wrong_name) <= HOSTNAME_BYTES
         }
-        return proofs.misplaced(claim.token, finding, texts)
+        return proofs.detect_misplaced(claim.token, finding, texts)
 
-    async def _alias(
+    async def _check_alias(
         self,
         claim: Claim,
         proof: DomainProof,
@@ -208,73 +208,73 @@ class ProofProber:
         targets: Sequence[str],
         zones: set[str],
     ) -> ProofFinding:
-        look, finding = AliasLook(name, targets, self._reserved()), None
+        alias_check, finding = AliasCheck(name, targets, self._reserved()), None
         while finding is None:
-            first = look.name == name
-            zone, answers = await self._ask(look.name, rdtype, zones if first else None)
-            finding = look.take(answers)
+            first = alias_check.name == name
+            zone, answers = await self._query(alias_check.name, rdtype, zones if first else None)
+            finding = alias_check.feed(answers)
         if finding == PROVEN:
             # Query the CNAME, because the resolver may still cache the name's old addresses.
-            return look.confirm(await self._authority.resolve(name, "CNAME"))
-        if finding.reason is ProofFault.NOTHING_THERE and proof is DomainProof.CNAME:
-            _, answers = await self._ask(name, "AAAA")
+            return alias_check.confirm(await self._resolver.resolve(name, "CNAME"))
+        if finding.reason is ProofFailure.NOT_FOUND and proof is DomainProof.CNAME:
+            _, answers = await self._query(name, "AAAA")
             if any(answer.addresses for answer in answers.values()):
-                return ProofFinding(ProofVerdict.GONE, ProofFault.NO_CNAME)
-        if finding.reason is ProofFault.NOTHING_THERE and claim.proof is None:
-            for wrong in proofs.wrong_names(claim.domain, zone, proof):
-                if len(wrong) <= HOSTNAME_BYTES and wrong != proven_at(claim.domain):
-                    found = (await self._ask(wrong, "CNAME"))[1].values()
-                    if any(answer.target in targets for answer in found):
-                        return ProofFinding(ProofVerdict.GONE, ProofFault.WRONG_NAME, wrong)
+                return ProofFinding(ProofVerdict.GONE, ProofFailure.NO_CNAME)
+        if finding.reason is ProofFailure.NOT_FOUND and claim.proof is None:
+            for wrong_name in proofs.wrong_names(claim.domain, zone, proof):
+                if len(wrong_name) <= HOSTNAME_BYTES and wrong_name != proof_domain(claim.domain):
+                    results = (await self._query(wrong_name, "CNAME"))[1].values()
+                    if any(answer.target in targets for answer in results):
+                        return ProofFinding(ProofVerdict.GONE, ProofFailure.WRONG_NAME, wrong_name)
         return finding
 
-    async def _file(self, claim: Claim) -> ProofFinding:
+    async def _check_file(self, claim: Claim) -> ProofFinding:
         """Fetch the file from the authoritative addresses first, and then via the resolver."""
         was_proven = claim.proof is DomainProof.FILE
         if not was_proven:
             addresses = await self._addresses(claim.domain)
 
-            async def known(_: str) -> tuple[str, ...]:
+            async def resolve_known(_: str) -> tuple[str, ...]:
                 return addresses
 
-            if (finding := await self._fetch(claim, known)) != PROVEN:
+            if (finding := await self._fetch(claim, resolve_known)) != PROVEN:
                 return finding
-        finding = await self._fetch(claim, self._authority.addresses)
-        if was_proven and finding != PROVEN and await self._leads_here(claim):
+        finding = await self._fetch(claim, self._resolver.addresses)
+        if was_proven and finding != PROVEN and await self._points_to_gateways(claim):
             return PROVEN
         return finding
 
     async def _fetch(self, claim: Claim, resolve: Resolve) -> ProofFinding:
-        look = proofs.proof_file(claim.domain, claim.token, claim.app_id)
-        return await fetch(look, resolve, self._judge)
+        file_check = proofs.proof_file(claim.domain, claim.token, claim.app_id)
+        return await fetch(file_check, resolve, self._check_address)
 
     async def _addresses(self, domain: str) -> tuple[str, ...]:
         """Return a domain's addresses without querying the resolver for the domain itself.
 
         The resolver would cache the old answer and miss the CNAME record that the tenant sets next.
         """
-        found, targets = dict[str, None](), set[str]()
+        results, targets = dict[str, None](), set[str]()
         for rdtype in ("A", "AAAA"):
-            for answer in (await self._ask(domain, rdtype))[1].values():
-                found |= dict.fromkeys(answer.addresses)
+            for answer in (await self._query(domain, rdtype))[1].values():
+                results |= dict.fromkeys(answer.addresses)
                 targets |= {answer.target} if answer.target else set()
         for target in targets - {domain}:
-            found |= dict.fromkeys(await self._authority.addresses(target))
-        return tuple(found)
+            results |= dict.fromkeys(await self._resolver.addresses(target))
+        return tuple(results)
 
-    async def _ask(
+    async def _query(
         self, name: str, rdtype: str, zones: set[str] | None = None
     ) -> tuple[str, Mapping[str, DnsAnswer]]:
-        told = await self._authority.ask(name, rdtype, registered(name))
+        response = await self._resolver.query(name, rdtype, registered_domain(name))
         if zones is not None:
-            zones.add(told.zone)
-        return told.zone, told.servers
+            zones.add(response.zone)
+        return response.zone, response.servers
 
-    async def _leads_here(self, claim: Claim) -> bool:
+    async def _points_to_gateways(self, claim: Claim) -> bool:
         """Return whether a domain resolves to the gateways, which cannot serve its proof file."""
-        there = set(await self._authority.addresses(claim.domain))
+        domain_addresses = set(await self._resolver.addresses(claim.domain))
         for base in self._bases():
-            here = await self._authority.addresses(proofs.cname_target(claim.token, base))
-            if there and there <= set(here):
+            gateway_addresses = await self._resolver.addresses(proofs.cname_target(claim.token, base))
+            if domain_addresses and domain_addresses <= set(gateway_addresses):
                 return True
         return False

@@ -12,13 +12,13 @@ from urllib.parse import urljoin, urlsplit
 
 from smartgw.base.hostnames import HOSTNAME_BYTES
 from smartgw.base.reserved_names import PROOF_LABEL, Reserved
-from smartgw.features.domains.names import is_wildcard, proven_at
+from smartgw.features.domains.names import is_wildcard, proof_domain
 from smartgw_dns.dns_answer import DnsAnswer
 
 TXT_LABEL: Final = "_smartgw-challenge"
 DELEGATION_LABEL: Final = "_acme-challenge"
-TXT_BEGINNING: Final = "smartgw-verify="
-FILE_FOLDER: Final = "/.well-known/smartgw-challenge/"
+TXT_VALUE_PREFIX: Final = "smartgw-verify="
+PROOF_PATH_PREFIX: Final = "/.well-known/smartgw-challenge/"
 MAX_ALIASES: Final = 8
 MAX_REDIRECTS: Final = 3
 MAX_FILE_BYTES: Final = 1_024
@@ -45,20 +45,20 @@ class ProofVerdict(StrEnum):
     UNCLEAR = "unclear"
 
 
-class ProofFault(StrEnum):
+class ProofFailure(StrEnum):
     """The reasons why a proof fails, with the most actionable first."""
 
     ALTERED = "altered"
     WRONG_NAME = "wrong_name"
-    REMEMBERED = "remembered"
-    NOT_EVERYWHERE = "not_everywhere"
+    STALE_CACHE = "remembered"
+    NOT_PROPAGATED = "not_everywhere"
     DNSSEC_BOGUS = "dnssec_bogus"
     SHARED_TARGET = "shared_target"
     LOOP = "loop"
     OTHER_VALUE = "other_value"
     NO_ANSWER = "no_answer"
     NO_CNAME = "no_cname"
-    NOTHING_THERE = "nothing_there"
+    NOT_FOUND = "nothing_there"
     ADDRESS_REFUSED = "address_refused"
     HTTP_ANSWER = "http_answer"
     HTTP_UNREACHABLE = "http_unreachable"
@@ -69,7 +69,7 @@ class ProofFinding:
     """The result of checking one proof. `seen` is the unexpected value, name, server or address."""
 
     verdict: ProofVerdict
-    reason: ProofFault | None = None
+    reason: ProofFailure | None = None
     seen: str = ""
 
 
@@ -77,31 +77,31 @@ PROVEN: Final = ProofFinding(ProofVerdict.PROVEN)
 
 
 _WRONG_FILE: Final = ProofFinding(
-    ProofVerdict.GONE, ProofFault.HTTP_ANSWER, "200 with different content"
+    ProofVerdict.GONE, ProofFailure.HTTP_ANSWER, "200 with different content"
 )
 
 
-def _gone(reason: ProofFault, seen: str = "") -> ProofFinding:
+def _gone(reason: ProofFailure, seen: str = "") -> ProofFinding:
     return ProofFinding(ProofVerdict.GONE, reason, seen)
 
 
-def _unclear(reason: ProofFault, seen: str = "") -> ProofFinding:
+def _unclear(reason: ProofFailure, seen: str = "") -> ProofFinding:
     return ProofFinding(ProofVerdict.UNCLEAR, reason, seen)
 
 
 def txt_name(domain: str) -> str:
     """Return the name of a domain's TXT record."""
-    return f"{TXT_LABEL}.{proven_at(domain)}"
+    return f"{TXT_LABEL}.{proof_domain(domain)}"
 
 
 def delegation_name(domain: str) -> str:
     """Return the name that must have a CNAME record pointing to `delegation_target`."""
-    return f"{DELEGATION_LABEL}.{proven_at(domain)}"
+    return f"{DELEGATION_LABEL}.{proof_domain(domain)}"
 
 
 def txt_value(token: str) -> str:
     """Return the value of the TXT record."""
-    return TXT_BEGINNING + token
+    return TXT_VALUE_PREFIX + token
 
 
 def cname_target(token: str, base: str) -> str:
@@ -136,89 +136,89 @@ def wrong_names(domain: str, zone: str, proof: DomainProof) -> tuple[str, ...]:
 
     These are the name with the zone appended twice, the domain itself and its parent domain.
     """
-    name = proven_at(domain)
+    name = proof_domain(domain)
     if proof is DomainProof.CNAME:
         return (f"{name}.{zone}",)
     label = TXT_LABEL if proof is DomainProof.TXT else DELEGATION_LABEL
-    above = name.partition(".")[2]
-    found = [f"{label}.{name}.{zone}", name]
-    if name != zone and above:
-        found.append(f"{label}.{above}")
-    return tuple(found)
+    parent = name.partition(".")[2]
+    names = [f"{label}.{name}.{zone}", name]
+    if name != zone and parent:
+        names.append(f"{label}.{parent}")
+    return tuple(names)
 
 
 # ---- TXT ----
 
 
-def judge_servers(token: str, answers: Mapping[str, DnsAnswer]) -> ProofFinding | None:
+def evaluate_servers(token: str, answers: Mapping[str, DnsAnswer]) -> ProofFinding | None:
     """Evaluate the answers from the zone's name servers.
 
     Returns None if every server that responded has the proof. Query the resolver only after that,
     because it would cache a negative answer.
     """
-    heard = {server: answer for server, answer in answers.items() if answer.answers}
-    if not heard:
-        return _unclear(ProofFault.NO_ANSWER, ", ".join(sorted(answers)))
-    missing = [server for server, answer in heard.items() if not _shows(token, answer.texts)]
+    responses = {server: answer for server, answer in answers.items() if answer.is_definitive}
+    if not responses:
+        return _unclear(ProofFailure.NO_ANSWER, ", ".join(sorted(answers)))
+    missing = [server for server, answer in responses.items() if not _has_token(token, answer.texts)]
     if not missing:
         return None
-    if len(missing) < len(heard):
-        return _unclear(ProofFault.NOT_EVERYWHERE, ", ".join(sorted(missing)))
-    return _missing([text for answer in heard.values() for text in answer.texts], token)
+    if len(missing) < len(responses):
+        return _unclear(ProofFailure.NOT_PROPAGATED, ", ".join(sorted(missing)))
+    return _missing([text for answer in responses.values() for text in answer.texts], token)
 
 
-def judge_resolver(token: str, answer: DnsAnswer) -> ProofFinding:
+def evaluate_resolver(token: str, answer: DnsAnswer) -> ProofFinding:
     """Evaluate the answer of a validating resolver, after all name servers have the proof."""
-    return _resolver_fault(answer) or (
-        PROVEN if _shows(token, answer.texts) else _unclear(ProofFault.REMEMBERED)
+    return _resolver_failure(answer) or (
+        PROVEN if _has_token(token, answer.texts) else _unclear(ProofFailure.STALE_CACHE)
     )
 
 
-def misplaced(
+def detect_misplaced(
     token: str, finding: ProofFinding, texts: Mapping[str, Iterable[bytes]]
 ) -> ProofFinding:
     """Refine the reason for a missing record if the record exists under another name."""
-    if finding.verdict is ProofVerdict.GONE and finding.reason is not ProofFault.ALTERED:
-        for name, found in texts.items():
-            if any(_shows(token, (text,)) or _resembles(token, text) for text in found):
-                return _gone(ProofFault.WRONG_NAME, name)
+    if finding.verdict is ProofVerdict.GONE and finding.reason is not ProofFailure.ALTERED:
+        for name, values in texts.items():
+            if any(_has_token(token, (text,)) or _resembles(token, text) for text in values):
+                return _gone(ProofFailure.WRONG_NAME, name)
     return finding
 
 
-def _resolver_fault(answer: DnsAnswer) -> ProofFinding | None:
-    if answer.answers:
+def _resolver_failure(answer: DnsAnswer) -> ProofFinding | None:
+    if answer.is_definitive:
         return None
     bogus = answer.rcode == "SERVFAIL" and answer.without_checks in ("NOERROR", "NXDOMAIN")
-    return _unclear(ProofFault.DNSSEC_BOGUS if bogus else ProofFault.NO_ANSWER)
+    return _unclear(ProofFailure.DNSSEC_BOGUS if bogus else ProofFailure.NO_ANSWER)
 
 
-def _shows(token: str, texts: Iterable[bytes]) -> bool:
+def _has_token(token: str, texts: Iterable[bytes]) -> bool:
     return txt_value(token).encode() in texts
 
 
 def _resembles(token: str, text: bytes) -> bool:
-    said = "".join(text.decode("utf-8", "replace").translate(_QUOTES).split()).lower()
-    return said in (txt_value(token), token)
+    normalized = "".join(text.decode("utf-8", "replace").translate(_QUOTES).split()).lower()
+    return normalized in (txt_value(token), token)
 
 
 def _missing(texts: Sequence[bytes], token: str) -> ProofFinding:
     for text in texts:
         if _resembles(token, text):
-            return _gone(ProofFault.ALTERED, _shown(text))
+            return _gone(ProofFailure.ALTERED, _printable(text))
     for text in texts:
-        if text.lower().startswith(TXT_BEGINNING.encode()):
-            return _gone(ProofFault.OTHER_VALUE, _shown(text))
-    return _gone(ProofFault.NOTHING_THERE)
+        if text.lower().startswith(TXT_VALUE_PREFIX.encode()):
+            return _gone(ProofFailure.OTHER_VALUE, _printable(text))
+    return _gone(ProofFailure.NOT_FOUND)
 
 
-def _shown(text: bytes) -> str:
+def _printable(text: bytes) -> str:
     return ascii(text.decode("utf-8", "replace"))[1:-1][:200]
 
 
 # ---- aliases ----
 
 
-class AliasLook:
+class AliasCheck:
     """Follows a name's CNAME chain to a claim's target.
 
     Query the name servers of `name` for its CNAME and pass the answers to `feed`. Repeat while
@@ -231,33 +231,33 @@ class AliasLook:
         self._start = name
         self._targets = frozenset(targets)
         self._reserved = reserved
-        self._seen = {name}
+        self._visited = {name}
 
-    def take(self, answers: Mapping[str, DnsAnswer]) -> ProofFinding | None:
+    def feed(self, answers: Mapping[str, DnsAnswer]) -> ProofFinding | None:
         """Evaluate the answers for `name`. PROVEN still needs `confirm`."""
-        heard = {server: answer for server, answer in answers.items() if answer.answers}
-        if not heard:
-            return _unclear(ProofFault.NO_ANSWER, self.name)
-        targets = {None if a.target is None else _plain(a.target) for a in heard.values()}
+        responses = {server: answer for server, answer in answers.items() if answer.is_definitive}
+        if not responses:
+            return _unclear(ProofFailure.NO_ANSWER, self.name)
+        targets = {None if a.target is None else _normalize(a.target) for a in responses.values()}
         if len(targets) > 1:
-            return _unclear(ProofFault.NOT_EVERYWHERE, self.name)
+            return _unclear(ProofFailure.NOT_PROPAGATED, self.name)
         target = targets.pop()
         if target is None:
             if self.name != self._start:
-                return _gone(ProofFault.OTHER_VALUE, self.name)
-            if any(answer.addresses for answer in heard.values()):
-                return _gone(ProofFault.NO_CNAME)
-            return _gone(ProofFault.NOTHING_THERE)
+                return _gone(ProofFailure.OTHER_VALUE, self.name)
+            if any(answer.addresses for answer in responses.values()):
+                return _gone(ProofFailure.NO_CNAME)
+            return _gone(ProofFailure.NOT_FOUND)
         self.first = self.first or target
         if target in self._targets:
             return PROVEN
         if self._reserved.has_hostname(target):
-            below = tuple(f".{PROOF_LABEL}{zone}" for zone in self._reserved.zones)
-            a_claims = target.endswith(below)
-            return _gone(ProofFault.OTHER_VALUE if a_claims else ProofFault.SHARED_TARGET, target)
-        if target in self._seen or len(self._seen) >= MAX_ALIASES:
-            return _gone(ProofFault.LOOP, target)
-        self._seen.add(target)
+            proof_suffixes = tuple(f".{PROOF_LABEL}{zone}" for zone in self._reserved.zones)
+            is_claim_target = target.endswith(proof_suffixes)
+            return _gone(ProofFailure.OTHER_VALUE if is_claim_target else ProofFailure.SHARED_TARGET, target)
+        if target in self._visited or len(self._visited) >= MAX_ALIASES:
+            return _gone(ProofFailure.LOOP, target)
+        self._visited.add(target)
         self.name = target
         return None
 
@@ -265,14 +265,14 @@ class AliasLook:
         """Evaluate the resolver's answer for the original name, after `feed` has
         returned PROVEN.
         """
-        fault = _resolver_fault(answer)
+        fault = _resolver_failure(answer)
         if fault is not None:
             return fault
-        agrees = answer.target is not None and _plain(answer.target) == self.first
-        return PROVEN if agrees else _unclear(ProofFault.REMEMBERED)
+        agrees = answer.target is not None and _normalize(answer.target) == self.first
+        return PROVEN if agrees else _unclear(ProofFailure.STALE_CACHE)
 
 
-def _plain(name: str) -> str:
+def _normalize(name: str) -> str:
     return name.lower().removesuffix(".")
 
 
@@ -295,12 +295,12 @@ class HttpAnswer:
     refused: str = ""
 
 
-def proof_file(domain: str, token: str, app_id: str) -> "FileLook":
+def proof_file(domain: str, token: str, app_id: str) -> "FileCheck":
     """Create the check for a domain's proof file."""
-    return FileLook(domain, f"{FILE_FOLDER}{token}", file_content(token, app_id))
+    return FileCheck(domain, f"{PROOF_PATH_PREFIX}{token}", file_content(token, app_id))
 
 
-class FileLook:
+class FileCheck:
     """Follows redirects from a domain to its proof file.
 
     Send a GET request to `url` and pass the response to `feed`.
@@ -312,16 +312,16 @@ class FileLook:
         self._content = content.encode()
         self._redirects = 0
 
-    def take(self, answer: HttpAnswer) -> ProofFinding | None:
+    def feed(self, answer: HttpAnswer) -> ProofFinding | None:
         """Evaluate a response. Return None to continue with the updated `url`."""
         if answer.refused:
-            return _gone(ProofFault.ADDRESS_REFUSED, answer.refused)
+            return _gone(ProofFailure.ADDRESS_REFUSED, answer.refused)
         if answer.fault or answer.status >= 500:
-            return _unclear(ProofFault.HTTP_UNREACHABLE, answer.fault or str(answer.status))
+            return _unclear(ProofFailure.HTTP_UNREACHABLE, answer.fault or str(answer.status))
         if answer.status in _REDIRECTS:
             return self._redirect(answer.location)
         if answer.status != 200:
-            return _gone(ProofFault.HTTP_ANSWER, str(answer.status))
+            return _gone(ProofFailure.HTTP_ANSWER, str(answer.status))
         if len(answer.body) > MAX_FILE_BYTES or answer.body.rstrip() != self._content:
             return _WRONG_FILE
         return PROVEN
@@ -329,9 +329,9 @@ class FileLook:
     def _redirect(self, location: str) -> ProofFinding | None:
         self._redirects += 1
         if self._redirects > MAX_REDIRECTS:
-            return _gone(ProofFault.HTTP_ANSWER, f"more than {MAX_REDIRECTS} redirects")
+            return _gone(ProofFailure.HTTP_ANSWER, f"more than {MAX_REDIRECTS} redirects")
         if not self._allowed(location):
-            return _gone(ProofFault.HTTP_ANSWER, f"redirect to {ascii(location)[1:-1][:200]}")
+            return _gone(ProofFailure.HTTP_ANSWER, f"redirect to {ascii(location)[1:-1][:200]}")
         self.url = urljoin(self.url, location)
         return None
 
@@ -340,15 +340,15 @@ class FileLook:
         if not location.isascii() or not location.isprintable() or " " in location:
             return False
         try:
-            to = urlsplit(urljoin(self.url, location))
-            port = to.port
+            target = urlsplit(urljoin(self.url, location))
+            port = target.port
         except ValueError:
             return False
         return (
-            to.scheme in _PORTS
-            and _plain(to.hostname or "") == self._domain
+            target.scheme in _PORTS
+            and _normalize(target.hostname or "") == self._domain
             and port in (None, *_PORTS.values())
-            and "@" not in to.netloc
+            and "@" not in target.netloc
             and "\\" not in location
         )
 
@@ -356,7 +356,7 @@ class FileLook:
 # ---- combining proofs and clusters ----
 
 
-def best(
+def decisive_finding(
     findings: Mapping[DomainProof, ProofFinding], proof: DomainProof | None
 ) -> tuple[DomainProof, ProofFinding]:
     """Return the deciding result for a claim. `proof` is its last successful proof.
@@ -369,22 +369,22 @@ def best(
             return kind, finding
     if proof is not None and proof in findings:
         return proof, findings[proof]
-    return min(findings.items(), key=lambda found: _rank(found[1]))
+    return min(findings.items(), key=lambda item: _rank(item[1]))
 
 
 def _rank(finding: ProofFinding) -> float:
     """Order findings by how much they help the tenant, starting with the most helpful."""
-    order = list(ProofFault)
+    order = list(ProofFailure)
     if finding == _WRONG_FILE:
         # This is evidence that the tenant tried the file, while a missing record shows no attempt.
-        return order.index(ProofFault.NO_CNAME) - 0.5
+        return order.index(ProofFailure.NO_CNAME) - 0.5
     return order.index(finding.reason or order[-1])
 
 
-def verdict_of(verdicts: Iterable[ProofVerdict], quorum: int) -> ProofVerdict:
+def combine_verdicts(verdicts: Iterable[ProofVerdict], quorum: int) -> ProofVerdict:
     """Combine the verdicts of several clusters. At least `quorum` of them must agree."""
-    every = list(verdicts)
-    sees, misses = every.count(ProofVerdict.PROVEN), every.count(ProofVerdict.GONE)
-    if sees >= quorum and sees > misses:
+    results = list(verdicts)
+    proven_count, gone_count = results.count(ProofVerdict.PROVEN), results.count(ProofVerdict.GONE)
+    if proven_count >= quorum and proven_count > gone_count:
         return ProofVerdict.PROVEN
-    return ProofVerdict.GONE if misses >= quorum and not sees else ProofVerdict.UNCLEAR
+    return ProofVerdict.GONE if gone_count >= quorum and not proven_count else ProofVerdict.UNCLEAR

@@ -15,7 +15,7 @@ def _suffixes() -> "PublicSuffixList":
     return PublicSuffixList()
 
 
-def registered(name: str) -> str:
+def registered_domain(name: str) -> str:
     """Return the registered domain of a name given as A-labels."""
     return _suffixes().privatesuffix(name) or name
 

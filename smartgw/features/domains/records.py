@@ -12,36 +12,36 @@ from pydantic import Field
 
 from smartgw.base.codec import Codec, sorted_pairs, stored_as
 from smartgw.base.hostnames import WILDCARD, is_hostname
-from smartgw.control.api.models import AppId, Id, Model, judged
+from smartgw.control.api.models import AppId, Id, Model, checked_by
 from smartgw.features.apps.queries import (
     ROUTING,
     app_of_claim,
     app_tenant,
-    apps_below,
+    apps_under_wildcards,
     get_app,
     serving_app,
 )
 from smartgw.features.apps.records import APPS, app_key
-from smartgw.features.domains.lifecycle import SERVED, ClaimState, Life
-from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
+from smartgw.features.domains.lifecycle import SERVED, ClaimState, ClaimLifecycle
+from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
 from smartgw.routing.policy import AppState
 from smartgw.routing.table import domain_id
-from smartgw.state.desired import Desired, Draft, Entry, record_of
+from smartgw.state.desired import ConfigState, Draft, Entry, record_of
 from smartgw.state.kinds import Kind, claims_of
 
 DOMAINS: Final = "domains"
 PROBERS: Final = "probers"
 MAX_CLUSTERS: Final = 64
-MAX_SEEN: Final = 300
+MAX_SEEN_CHARS: Final = 300
 """The maximum length of the unexpected value stored with a failed check."""
 TOKEN_BYTES: Final = 20
 
 _Time = Annotated[float, Field(ge=0, lt=1 << 40)]
-_Text = Annotated[str, Field(max_length=MAX_SEEN)]
+_Text = Annotated[str, Field(max_length=MAX_SEEN_CHARS)]
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ClusterCheck:
     """A cluster's most recently changed check result. `proof` is the deciding proof."""
 
     at: float
@@ -49,13 +49,13 @@ class Look:
     finding: ProofFinding
 
 
-class _StoredLook(Model):
+class _StoredCheck(Model):
     """The stored form of a `ClusterCheck`, with the fields of its finding inlined."""
 
     at: _Time
     proof: DomainProof
     verdict: ProofVerdict
-    reason: ProofFault | None
+    reason: ProofFailure | None
     seen: _Text
 
 
@@ -64,13 +64,13 @@ def _check_domain(domain: str) -> None:
         raise ValueError("must consist of lowercase A-labels")
 
 
-_Look = Annotated[
-    Look,
+_Check = Annotated[
+    ClusterCheck,
     stored_as(
-        _StoredLook,
-        load=lambda one: Look(one.at, one.proof, ProofFinding(one.verdict, one.reason, one.seen)),
-        dump=lambda look: _StoredLook.model_construct(
-            at=look.at, proof=look.proof, **asdict(look.finding)
+        _StoredCheck,
+        load=lambda stored: ClusterCheck(stored.at, stored.proof, ProofFinding(stored.verdict, stored.reason, stored.seen)),
+        dump=lambda check: _StoredCheck.model_construct(
+            at=check.at, proof=check.proof, **asdict(check.finding)
         ),
     ),
 ]
@@ -91,7 +91,7 @@ class DomainClaim:
         taken: Whether another app has proven the domain and taken it over.
     """
 
-    domain: Annotated[str, judged(_check_domain)]
+    domain: Annotated[str, checked_by(_check_domain)]
     app_id: AppId
     token: Annotated[str, Field(pattern="^([a-z2-7]{32})?$")]
     state: ClaimState
@@ -101,8 +101,8 @@ class DomainClaim:
     proof: DomainProof | None = None
     zone: _Text = ""
     looks: Annotated[
-        tuple[tuple[str, Look], ...],
-        sorted_pairs(Annotated[dict[Id, _Look], Field(max_length=MAX_CLUSTERS)]),
+        tuple[tuple[str, ClusterCheck], ...],
+        sorted_pairs(Annotated[dict[Id, _Check], Field(max_length=MAX_CLUSTERS)]),
     ] = ()
     taken: bool = False
 
@@ -117,10 +117,10 @@ class DomainClaim:
         return (self.domain,) if self.served else ()
 
     @property
-    def life(self) -> Life:
+    def life(self) -> ClaimLifecycle:
         """The claim's lifecycle state, without the time of its next check."""
-        return Life(
-            self.state, self.mapped, self.since, next_look=None, token=self.token, proof=self.proof
+        return ClaimLifecycle(
+            self.state, self.mapped, self.since, next_check=None, token=self.token, proof=self.proof
         )
 
 
@@ -162,21 +162,21 @@ _CLAIM: Final = Codec(DomainClaim)
 _PROBER: Final = Codec(DomainProber)
 
 
-def get_claim(desired: Desired, domain: str, app_id: str) -> DomainClaim | None:
+def get_claim(state: ConfigState, domain: str, app_id: str) -> DomainClaim | None:
     """Return an app's claim to a domain, or None."""
-    return desired.get(domain_key(domain, app_id), DomainClaim)
+    return state.get(domain_key(domain, app_id), DomainClaim)
 
 
 def _index_claim(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -> None:
-    had, has = claims_of(record_of(old)), claims_of(record_of(new))
-    for domain in (*had, *has):
+    old_claims, new_claims = claims_of(record_of(old)), claims_of(record_of(new))
+    for domain in (*old_claims, *new_claims):
         draft.mark(ROUTING, domain_id(domain))
-        if had != has and domain.startswith(WILDCARD):
+        if old_claims != new_claims and domain.startswith(WILDCARD):
             draft.mark_later(ROUTING, _below_wildcards, domain)
 
 
-def _below_wildcards(desired: Desired, wildcards: Set[str]) -> Iterator[str]:
-    return apps_below(desired, wildcards.__contains__)
+def _below_wildcards(state: ConfigState, wildcards: Set[str]) -> Iterator[str]:
+    return apps_under_wildcards(state, wildcards.__contains__)
 
 
 KINDS: Final = (
@@ -210,9 +210,9 @@ KINDS: Final = (
 )
 
 
-def suspended_holder(desired: Desired, claim: DomainClaim) -> str | None:
+def suspended_holder(state: ConfigState, claim: DomainClaim) -> str | None:
     """Return the app that serves a claim's domain, if it is suspended and has the same tenant."""
-    app = get_app(desired, serving_app(desired, claim.domain) or "")
+    app = get_app(state, serving_app(state, claim.domain) or "")
     if app is None or app.state is not AppState.SUSPENDED:
         return None
-    return app.app_id if app.belongs_to == app_tenant(desired, claim.app_id) else None
+    return app.app_id if app.effective_tenant == app_tenant(state, claim.app_id) else None

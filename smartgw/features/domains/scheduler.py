@@ -6,10 +6,10 @@ all of them. With 32 slots, five such tenants still leave one for a sixth.
 
 from collections import Counter, OrderedDict
 
-from smartgw.base.fair_share import may_have_more
+from smartgw.base.fair_share import can_acquire_share
 
 
-class LookTurns:
+class FairSlots:
     """A fair queue of due jobs. `slots` is the maximum number of concurrent jobs.
 
     A holder is the entity that gets one share of the slots, usually a tenant.
@@ -18,23 +18,23 @@ class LookTurns:
     def __init__(self, slots: int) -> None:
         self._slots = slots
         self._running = 0
-        self._taken = Counter[str]()
+        self._in_use = Counter[str]()
         self._waiting: dict[str, dict[str, OrderedDict[str, None]]] = {}
 
-    def wait(self, holder: str, key: str, *, app_id: str = "", first: bool = False) -> None:
+    def enqueue(self, holder: str, key: str, *, app_id: str = "", first: bool = False) -> None:
         """Queue a job at the back of its app's queue, or at the front if `first` is set."""
         keys = self._waiting.setdefault(holder, {}).setdefault(app_id, OrderedDict())
         keys[key] = None
         if first:
             keys.move_to_end(key, last=False)
 
-    def begin(self) -> tuple[str, str] | None:
+    def acquire_next(self) -> tuple[str, str] | None:
         """Take a slot and return the next job's holder and key, or None if no job can start."""
         if self._running == self._slots:
             return None
         # Every skipped holder occupies a slot, so this loop is short.
         for holder, apps in self._waiting.items():
-            if may_have_more(self._slots, self._running, self._taken[holder]):
+            if can_acquire_share(self._slots, self._running, self._in_use[holder]):
                 app_id = next(iter(apps))
                 keys = apps.pop(app_id)
                 key, _ = keys.popitem(last=False)
@@ -43,14 +43,14 @@ class LookTurns:
                 del self._waiting[holder]
                 if apps:
                     self._waiting[holder] = apps
-                self._taken[holder] += 1
+                self._in_use[holder] += 1
                 self._running += 1
                 return holder, key
         return None
 
-    def end(self, holder: str) -> None:
+    def release(self, holder: str) -> None:
         """Release a slot."""
         self._running -= 1
-        self._taken[holder] -= 1
-        if not self._taken[holder]:
-            del self._taken[holder]
+        self._in_use[holder] -= 1
+        if not self._in_use[holder]:
+            del self._in_use[holder]

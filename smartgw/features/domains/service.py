@@ -16,7 +16,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.features.apps.queries import (
     changed_apps,
     get_app,
@@ -24,65 +24,65 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import app_key
 from smartgw.features.domains import hints, lifecycle
-from smartgw.features.domains.lifecycle import ClaimState, Life
-from smartgw.features.domains.names import proven_at
-from smartgw.features.domains.prober import ProofProber, Seen
+from smartgw.features.domains.lifecycle import ClaimState, ClaimLifecycle
+from smartgw.features.domains.names import proof_domain
+from smartgw.features.domains.prober import ProofProber, CheckResult
 from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
-from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofVerdict, verdict_of
-from smartgw.features.domains.public_suffixes import is_public_suffix, registered
+from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofVerdict, combine_verdicts
+from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
 from smartgw.features.domains.records import (
     DOMAINS,
-    MAX_SEEN,
+    MAX_SEEN_CHARS,
     PROBERS,
     DomainClaim,
     DomainProber,
-    Look,
+    ClusterCheck,
     domain_key,
     prober_key,
     suspended_holder,
 )
-from smartgw.features.domains.scheduler import LookTurns
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.features.domains.scheduler import FairSlots
+from smartgw.state.desired import ConfigState, StateDiff
 from smartgw.state.interface import (
     Conflict,
-    DurableState,
+    StateStore,
     NameTaken,
     StateUnavailable,
     authorship,
     without_authorship,
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-AT_ONCE: Final = 32
+MAX_CONCURRENT_CHECKS: Final = 32
 """The maximum number of concurrent checks."""
 MAX_REQUESTED: Final = 4
 """The maximum number of concurrent checks that one tenant may request through the API."""
-ATTEMPTS: Final = 6
-SHOWN: Final = 3
+MAX_WRITE_ATTEMPTS: Final = 6
+MAX_DOMAINS_LISTED: Final = 3
 """The maximum number of domains listed in the status."""
-MOST_FAULTS: Final = 20
+MAX_FINDINGS: Final = 20
 """The maximum number of domains examined when reporting problems."""
-SPREAD: Final = 2.0
+STAGGER_SECONDS: Final = 2.0
 """Seconds over which a cluster's gateways stagger the start of a check."""
-SLICE, PAUSE = 50, 0.002
+BATCH_SIZE, BATCH_PAUSE_SECONDS = 50, 0.002
 """Claims processed per batch, and seconds to yield to traffic between batches."""
-PRESENT: Final = 6 * 3_600.0
+PRESENCE_SECONDS: Final = 6 * 3_600.0
 """Seconds between a gateway's presence writes. After two missed writes it is considered gone."""
-AGAIN: Final = 30.0
+RETRY_SECONDS: Final = 30.0
 """Seconds until a check is retried after its result could not be stored."""
-MOST_STALE: Final = 1_000
+MAX_STALE_ENTRIES: Final = 1_000
 """Outdated entries that the queue may hold before it is rebuilt."""
-SOONEST: Final = 0.0
+IMMEDIATELY: Final = 0.0
 """The due time that puts a check ahead of its app's other checks."""
-LONGEST_SLEEP: Final = 60.0
+MAX_SLEEP_SECONDS: Final = 60.0
 """The longest sleep in seconds, so that changes to the system clock are noticed."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Watched:
+class _ClaimSchedule:
     """The check schedule of a claim.
 
     Attributes:
@@ -92,7 +92,7 @@ class _Watched:
     """
 
     record: DomainClaim
-    life: Life
+    life: ClaimLifecycle
     due: float = 0.0
     checked: float = 0.0
 
@@ -105,38 +105,38 @@ class DomainWatcher:
 
     def __init__(
         self,
-        durable: DurableState,
+        store: StateStore,
         prober: ProofProber,
         cluster: str,
         gateway: str,
         quorum: Callable[[], int],
-        wall: Callable[[], float] = time.time,
+        clock: Callable[[], float] = time.time,
     ) -> None:
         self.looks = dict.fromkeys(ProofVerdict, 0)
-        self._durable = durable
+        self._store = store
         self._prober = prober
         self._cluster = cluster
         self._gateway = gateway
         self._quorum = quorum
-        self._wall = wall
-        self._watched: dict[str, _Watched] = {}
-        self._of_app: dict[str, set[str]] = {}
-        self._of_domain: dict[str, set[str]] = {}
+        self._clock = clock
+        self._watched: dict[str, _ClaimSchedule] = {}
+        self._keys_by_app: dict[str, set[str]] = {}
+        self._keys_by_domain: dict[str, set[str]] = {}
         self._missing: set[str] = set()
-        self._untaken: list[str] = []
+        self._backlog: list[str] = []
         self._probers: dict[str, float] = {}
         self._present_until = 0.0
         self._due: list[tuple[float, str]] = []
-        self._turns = LookTurns(AT_ONCE)
+        self._slots = FairSlots(MAX_CONCURRENT_CHECKS)
         self._requested = WeakValueDictionary[str, asyncio.Semaphore]()
-        self._looking: dict[str, asyncio.Task[None]] = {}
+        self._running: dict[str, asyncio.Task[None]] = {}
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self._say = RateLimitedLogger(60.0, _log)
+        self._log_limited = RateLimitedLogger(60.0, _log)
 
     def status(self) -> dict[str, Any]:
         """Return the domains section of the status. `missing` counts domains not yet served."""
-        names = {self._watched[key].record.domain for key in islice(self._missing, SHOWN)}
+        names = {self._watched[key].record.domain for key in islice(self._missing, MAX_DOMAINS_LISTED)}
         return {
             "claims": len(self._watched),
             "missing": len(self._missing),
@@ -144,20 +144,20 @@ class DomainWatcher:
             "checks": {verdict.value: count for verdict, count in self.looks.items()},
         }
 
-    def faults(self, base: str) -> Iterator[PartFault]:
+    def faults(self, base: str) -> Iterator[Finding]:
         """Yield findings for domains that are not served. `base` is the first base domain."""
-        for key in islice(self._missing, MOST_FAULTS):
+        for key in islice(self._missing, MAX_FINDINGS):
             claim = self._watched[key].record
-            looks = [look for _, look in claim.looks if look.finding.reason is not None]
+            failures = [check for _, check in claim.looks if check.finding.reason is not None]
             # No record at all means that the owner has not started yet, which is not a problem.
-            if not looks or looks[0].finding.reason is ProofFault.NOTHING_THERE:
+            if not failures or failures[0].finding.reason is ProofFailure.NOT_FOUND:
                 continue
-            zone = claim.zone or registered(proven_at(claim.domain))
-            records = hints.expected(claim.domain, claim.app_id, claim.token, base, zone)
-            why, _, remedy = hints.hint(looks[0].finding, looks[0].proof, records).partition(": ")
-            facts = {"domain": claim.domain, "app": claim.app_id, "why": why}
-            facts["next"] = remedy[:1].upper() + remedy[1:]
-            yield PartFault(DOMAIN_UNVERIFIED, facts, Subject(SubjectKind.DOMAIN, claim.domain))
+            zone = claim.zone or registered_domain(proof_domain(claim.domain))
+            records = hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone)
+            reason, _, fix = hints.hint(failures[0].finding, failures[0].proof, records).partition(": ")
+            facts = {"domain": claim.domain, "app": claim.app_id, "why": reason}
+            facts["next"] = fix[:1].upper() + fix[1:]
+            yield Finding(DOMAIN_UNVERIFIED, facts, Subject(SubjectKind.DOMAIN, claim.domain))
 
     @property
     def quorum(self) -> int:
@@ -166,149 +166,149 @@ class DomainWatcher:
 
     def claims(self, domain: str) -> list[str]:
         """Return the keys of all claims to a domain."""
-        return sorted(self._of_domain.get(domain, ()))
+        return sorted(self._keys_by_domain.get(domain, ()))
 
-    def of_app(self, app_id: str) -> int:
+    def claim_count(self, app_id: str) -> int:
         """Return the number of domains that an app has claimed, in any state."""
-        return len(self._of_app.get(app_id, ()))
+        return len(self._keys_by_app.get(app_id, ()))
 
-    def next_look(self, key: str) -> float | None:
+    def next_check_at(self, key: str) -> float | None:
         """Return the time of the next check of a claim, or None."""
         watched = self._watched.get(key)
-        if watched is None or watched.record.state in lifecycle.OVER:
+        if watched is None or watched.record.state in lifecycle.ENDED_STATES:
             return None
-        return max(watched.due, self._wall())
+        return max(watched.due, self._clock())
 
-    def hurry(self, key: str) -> None:
+    def check_soon(self, key: str) -> None:
         """Check a new claim immediately, without the usual stagger."""
         if key in self._watched:
-            self._plan(key, SOONEST)
+            self._schedule(key, IMMEDIATELY)
 
-    def wait(self, key: str) -> float:
+    def cooldown(self, key: str) -> float:
         """Return the seconds until a check of this claim may be requested again."""
         watched = self._watched.get(key)
-        return 0.0 if watched is None else watched.checked + lifecycle.ASKED_EVERY - self._wall()
+        return 0.0 if watched is None else watched.checked + lifecycle.MIN_CHECK_INTERVAL - self._clock()
 
     async def check(self, key: str) -> None:
         """Check a claim now, after its owner changed the DNS. Raises StateUnavailable."""
         watched = self._watched.get(key)
-        if watched is not None and watched.record.state not in lifecycle.OVER:
-            watched.checked = self._wall()
+        if watched is not None and watched.record.state not in lifecycle.ENDED_STATES:
+            watched.checked = self._clock()
             holder = self._slot_holder(watched.record.app_id)
             async with self._requested.setdefault(holder, asyncio.Semaphore(MAX_REQUESTED)):
                 planned = watched.due
-                self._plan_next(key, planned, await self.look(watched.record, asked=True))
+                self._schedule_next(key, planned, await self.run_check(watched.record, requested=True))
 
     async def stop(self) -> None:
         """Stop all checks."""
-        await end(*self._looking.values(), self._task)
+        await cancel_and_wait(*self._running.values(), self._task)
 
     # ---- tracking claims ----
 
-    def follow(self, desired: Desired, difference: StateDifference) -> None:
+    def apply(self, state: ConfigState, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
-        for key in difference.of(PROBERS):
-            prober = desired.record(key)
+        for key in diff.of(PROBERS):
+            prober = state.record(key)
             if isinstance(prober, DomainProber) and prober.cluster == self._cluster:
                 self._probers[prober.gateway] = prober.at
             elif prober is None and key == prober_key(self._cluster, self._gateway):
                 self._present_until = 0.0  # a restored bucket lacks this gateway's record
                 self._wake.set()
-        if len(difference.of(DOMAINS)) > SLICE:
-            self._untaken += difference.of(DOMAINS)
+        if len(diff.of(DOMAINS)) > BATCH_SIZE:
+            self._backlog += diff.of(DOMAINS)
             self._wake.set()
         else:
-            for key in difference.of(DOMAINS):
-                self._take(key, desired)
-        apps, ours = changed_apps(difference), self._of_app
-        for app_id in apps if len(apps) < len(ours) else tuple(ours):
-            if app_id in apps and app_id in ours and _is_gone(app_id, desired):
+            for key in diff.of(DOMAINS):
+                self._track(key, state)
+        apps, tracked = changed_apps(diff), self._keys_by_app
+        for app_id in apps if len(apps) < len(tracked) else tuple(tracked):
+            if app_id in apps and app_id in tracked and _is_app_deleted(app_id, state):
                 # Free the deleted app's domains at once, and invalidate its tokens.
-                for key in self._of_app[app_id]:
-                    self._plan(key, SOONEST)
-        if (self._watched or self._untaken) and self._task is None:
+                for key in self._keys_by_app[app_id]:
+                    self._schedule(key, IMMEDIATELY)
+        if (self._watched or self._backlog) and self._task is None:
             with without_authorship():
                 self._task = asyncio.create_task(self._run(), name="domains")
 
-    def _take(self, key: str, desired: Desired) -> None:
-        stored = desired.stored(key)
+    def _track(self, key: str, state: ConfigState) -> None:
+        stored = state.stored(key)
         record = None if stored is None else stored.record
-        known = self._watched.get(key)
+        existing = self._watched.get(key)
         if not isinstance(record, DomainClaim):
-            if known is not None:
-                self._drop(key, known.record)
+            if existing is not None:
+                self._drop(key, existing.record)
             return
-        now = self._wall()
-        if known is not None and _course(known.record) == _course(record):
-            self._note(key, known, record)
+        now = self._clock()
+        if existing is not None and _schedule_inputs(existing.record) == _schedule_inputs(record):
+            self._update_record(key, existing, record)
             return
-        resumed = lifecycle.resume(replace(record.life, since=_row(record)), now)
+        resumed = lifecycle.resume(replace(record.life, since=_backoff_start(record)), now)
         after = replace(resumed, since=record.since)
-        same = known is not None and known.record.token == record.token
-        checked = known.checked if known is not None and same else 0.0
-        watched = self._watched[key] = _Watched(record, after, checked=checked)
-        self._note(key, watched, record)
-        self._of_app.setdefault(record.app_id, set()).add(key)
-        self._of_domain.setdefault(record.domain, set()).add(key)
-        due = after.next_look
+        same = existing is not None and existing.record.token == record.token
+        checked = existing.checked if existing is not None and same else 0.0
+        watched = self._watched[key] = _ClaimSchedule(record, after, checked=checked)
+        self._update_record(key, watched, record)
+        self._keys_by_app.setdefault(record.app_id, set()).add(key)
+        self._keys_by_domain.setdefault(record.domain, set()).add(key)
+        due = after.next_check
         if due is None:
-            due = record.since + lifecycle.FORGOTTEN
-        elif self._differs(record):
+            due = record.since + lifecycle.RETENTION_SECONDS
+        elif self._clusters_disagree(record):
             due = now
-        self._plan(key, self._own_moment(key, due))
-        if known is not None and known.record.served and not record.served:
-            self._tell_others(record)
+        self._schedule(key, self._staggered(key, due))
+        if existing is not None and existing.record.served and not record.served:
+            self._wake_other_claims(record)
 
-    def _note(self, key: str, watched: _Watched, record: DomainClaim) -> None:
+    def _update_record(self, key: str, watched: _ClaimSchedule, record: DomainClaim) -> None:
         watched.record = record
-        wanted = record.mapped and record.state not in lifecycle.OVER
-        (self._missing.add if wanted and not record.served else self._missing.discard)(key)
+        should_serve = record.mapped and record.state not in lifecycle.ENDED_STATES
+        (self._missing.add if should_serve and not record.served else self._missing.discard)(key)
 
     def _drop(self, key: str, claim: DomainClaim) -> None:
         del self._watched[key]
         self._missing.discard(key)
-        for index, name in ((self._of_app, claim.app_id), (self._of_domain, claim.domain)):
+        for index, name in ((self._keys_by_app, claim.app_id), (self._keys_by_domain, claim.domain)):
             index[name].discard(key)
             if not index[name]:
                 del index[name]
 
-    def _differs(self, claim: DomainClaim) -> bool:
+    def _clusters_disagree(self, claim: DomainClaim) -> bool:
         """Return whether another cluster disagrees with this one, which calls for a recheck."""
-        verdicts = {cluster: look.finding.verdict for cluster, look in claim.looks}
-        own = verdicts.get(self._cluster)
-        return own is not None and any(verdict is not own for verdict in verdicts.values())
+        verdicts = {cluster: check.finding.verdict for cluster, check in claim.looks}
+        local_verdict = verdicts.get(self._cluster)
+        return local_verdict is not None and any(verdict is not local_verdict for verdict in verdicts.values())
 
-    def _tell_others(self, free: DomainClaim) -> None:
+    def _wake_other_claims(self, released_record: DomainClaim) -> None:
         """Immediately check the other claims to a domain that has just been released."""
-        for key in self._of_domain.get(free.domain, ()):
+        for key in self._keys_by_domain.get(released_record.domain, ()):
             other = self._watched[key].record
             if other.state is ClaimState.PROVEN and other.mapped:
-                self._plan(key, SOONEST)
+                self._schedule(key, IMMEDIATELY)
 
-    def _own_moment(self, key: str, due: float) -> float:
+    def _staggered(self, key: str, due: float) -> float:
         """Stagger a due time by gateway, so that only the first one stores a new result."""
-        return due + SPREAD * _rank(key, self._gateway)
+        return due + STAGGER_SECONDS * _rank(key, self._gateway)
 
-    def _plan(self, key: str, due: float) -> None:
+    def _schedule(self, key: str, due: float) -> None:
         self._watched[key].due = due
         heapq.heappush(self._due, (due, key))
-        if len(self._due) > 2 * len(self._watched) + MOST_STALE:
+        if len(self._due) > 2 * len(self._watched) + MAX_STALE_ENTRIES:
             self._due = [(watched.due, key) for key, watched in self._watched.items()]
             heapq.heapify(self._due)
         self._wake.set()
 
-    def _plan_next(self, key: str, planned: float, due: float | None) -> None:
+    def _schedule_next(self, key: str, planned: float, due: float | None) -> None:
         """Schedule the next check, keeping an earlier one that was requested in the meantime.
 
         The check that just ran may have seen outdated DNS records.
         """
         if (watched := self._watched.get(key)) is None:
             return
-        wanted = [] if due is None else [self._own_moment(key, due)]
+        due_times = [] if due is None else [self._staggered(key, due)]
         if watched.due != planned:
-            wanted.append(watched.due)
-        if wanted:
-            self._plan(key, min(wanted))
+            due_times.append(watched.due)
+        if due_times:
+            self._schedule(key, min(due_times))
 
     # ---- checking ----
 
@@ -317,58 +317,58 @@ class DomainWatcher:
         await asyncio.to_thread(is_public_suffix, "com")
         while True:
             self._wake.clear()
-            while self._untaken:
-                for key in self._untaken[-SLICE:]:
-                    self._take(key, self._durable.desired)
-                del self._untaken[-SLICE:]
-                await asyncio.sleep(PAUSE)
-            now = self._wall()
+            while self._backlog:
+                for key in self._backlog[-BATCH_SIZE:]:
+                    self._track(key, self._store.state)
+                del self._backlog[-BATCH_SIZE:]
+                await asyncio.sleep(BATCH_PAUSE_SECONDS)
+            now = self._clock()
             if self._watched and now >= self._present_until:
-                await self._be_present(now)
-            self._begin(now)
-            wait = max(PAUSE, self._due[0][0] - now) if self._due else LONGEST_SLEEP
+                await self._announce_presence(now)
+            self._start_due(now)
+            wait = max(BATCH_PAUSE_SECONDS, self._due[0][0] - now) if self._due else MAX_SLEEP_SECONDS
             try:
-                async with asyncio.timeout(min(wait, LONGEST_SLEEP)):
+                async with asyncio.timeout(min(wait, MAX_SLEEP_SECONDS)):
                     await self._wake.wait()
             except TimeoutError:
                 continue
 
-    def _begin(self, now: float) -> None:
+    def _start_due(self, now: float) -> None:
         """Start due checks while slots are free."""
-        for _ in range(SLICE):
+        for _ in range(BATCH_SIZE):
             if not self._due or self._due[0][0] > now:
                 break
             due, key = heapq.heappop(self._due)
             watched = self._watched.get(key)
-            if watched is not None and watched.due == due and key not in self._looking:
+            if watched is not None and watched.due == due and key not in self._running:
                 app_id = watched.record.app_id
                 holder = self._slot_holder(app_id)
-                self._turns.wait(holder, key, app_id=app_id, first=due == SOONEST)
-        while (turn := self._turns.begin()) is not None:
-            holder, key = turn
+                self._slots.enqueue(holder, key, app_id=app_id, first=due == IMMEDIATELY)
+        while (job := self._slots.acquire_next()) is not None:
+            holder, key = job
             watched = self._watched.get(key)
             # The claim may have been checked or deleted while it was queued.
-            if watched is None or watched.due > now or key in self._looking:
-                self._turns.end(holder)
+            if watched is None or watched.due > now or key in self._running:
+                self._slots.release(holder)
             else:
-                self._looking[key] = asyncio.create_task(self._look(holder, key), name="domain")
+                self._running[key] = asyncio.create_task(self._run_scheduled(holder, key), name="domain")
 
     def _slot_holder(self, app_id: str) -> str:
         """Return the holder that a check is charged to: the tenant, or the app if it has none."""
-        app = get_app(self._durable.desired, app_id)
-        if app is None or app.belongs_to == DEFAULT_TENANT:
+        app = get_app(self._store.state, app_id)
+        if app is None or app.effective_tenant == DEFAULT_TENANT:
             return f"app {app_id}"
         return f"tenant {app.tenant}"
 
-    async def _be_present(self, now: float) -> None:
+    async def _announce_presence(self, now: float) -> None:
         """Announce to the other gateways that this one checks its share of domains."""
-        self._present_until = now + PRESENT
+        self._present_until = now + PRESENCE_SECONDS
         try:
-            await self._durable.write(DomainProber(self._cluster, self._gateway, now))
+            await self._store.write(DomainProber(self._cluster, self._gateway, now))
         except (StateUnavailable, Conflict):
-            self._present_until = now + AGAIN
+            self._present_until = now + RETRY_SECONDS
 
-    def _is_ours(self, key: str, claim: DomainClaim) -> bool:
+    def _is_assigned(self, key: str, claim: DomainClaim) -> bool:
         """Return whether this gateway is responsible for checking a claim.
 
         All gateways check claims that lack a proof, because it takes hours to notice that a gateway
@@ -376,116 +376,116 @@ class DomainWatcher:
         """
         if claim.state in (ClaimState.PENDING, ClaimState.FAILING):
             return True
-        since = self._wall() - 2 * PRESENT
-        there = {gateway for gateway, at in self._probers.items() if at >= since}
-        return self._gateway == max(there | {self._gateway}, key=partial(_rank, key))
+        since = self._clock() - 2 * PRESENCE_SECONDS
+        live_gateways = {gateway for gateway, at in self._probers.items() if at >= since}
+        return self._gateway == max(live_gateways | {self._gateway}, key=partial(_rank, key))
 
-    async def _look(self, holder: str, key: str) -> None:
-        watched, due, began = self._watched.get(key), None, self._wall()
+    async def _run_scheduled(self, holder: str, key: str) -> None:
+        watched, due, started = self._watched.get(key), None, self._clock()
         try:
             if watched is not None:
-                watched.due = began
-                ours = self._is_ours(key, watched.record)
-                due = await self.look(watched.record) if ours else self._wall() + lifecycle.DAY
+                watched.due = started
+                assigned = self._is_assigned(key, watched.record)
+                due = await self.run_check(watched.record) if assigned else self._clock() + lifecycle.DAY
         except StateUnavailable:
-            due = self._wall() + AGAIN
+            due = self._clock() + RETRY_SECONDS
         except Exception as error:  # one domain's failure must not stop the other checks
-            self._say(
+            self._log_limited(
                 logging.ERROR,
                 "internal",
                 "domains: a check failed with an unexpected error",
                 error=error,
             )
-            due = self._wall() + AGAIN
+            due = self._clock() + RETRY_SECONDS
         finally:
-            del self._looking[key]
-            self._turns.end(holder)
+            del self._running[key]
+            self._slots.release(holder)
             self._wake.set()
-        self._plan_next(key, began, due)
+        self._schedule_next(key, started, due)
 
-    async def look(self, claim: DomainClaim, *, asked: bool = False) -> float | None:
+    async def run_check(self, claim: DomainClaim, *, requested: bool = False) -> float | None:
         """Check a claim now. Return the time of the next check, or None.
 
         Raises StateUnavailable if a new result cannot be stored.
         """
         key = domain_key(claim.domain, claim.app_id)
-        if claim.state in lifecycle.OVER or _is_gone(claim.app_id, self._durable.desired):
-            return await self._end(key)
-        began = self._wall()
-        seen = await self._prober.look(claim)
-        self.looks[seen.finding.verdict] += 1
+        if claim.state in lifecycle.ENDED_STATES or _is_app_deleted(claim.app_id, self._store.state):
+            return await self._end_claim(key)
+        started = self._clock()
+        result = await self._prober.check(claim)
+        self.looks[result.finding.verdict] += 1
         held = False
-        for _ in range(ATTEMPTS):
-            stored = self._durable.desired.stored(key)
+        for _ in range(MAX_WRITE_ATTEMPTS):
+            stored = self._store.state.stored(key)
             if stored is None or not isinstance(stored.record, DomainClaim):
                 return None
-            now, before = self._wall(), stored.record
-            if before.token != claim.token or before.state in lifecycle.OVER:
+            now, before = self._clock(), stored.record
+            if before.token != claim.token or before.state in lifecycle.ENDED_STATES:
                 return now
             last = dict(before.looks).get(self._cluster)
-            if last is not None and last.at > began:
+            if last is not None and last.at > started:
                 # Another gateway has stored a newer result since this check began.
-                return now + AGAIN
-            record = self._with(before, seen, now)
-            verdict = verdict_of((one.finding.verdict for _, one in record.looks), self._quorum())
-            wants = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
-            holder = suspended_holder(self._durable.desired, before)
-            if wants and holder not in (None, claim.app_id):
+                return now + RETRY_SECONDS
+            record = self._with_result(before, result, now)
+            verdict = combine_verdicts((cluster_check.finding.verdict for _, cluster_check in record.looks), self._quorum())
+            activates = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
+            holder = suspended_holder(self._store.state, before)
+            if activates and holder not in (None, claim.app_id):
                 held = True  # or an older claim could bypass the suspension (16.16)
             try:
-                held = held or (wants and await self.held(before, seen.proof))
+                held = held or (activates and await self.is_held_by_other(before, result.proof))
             except Conflict:
-                await self._durable.look()
+                await self._store.sync()
                 continue
-            known = self._watched.get(key)
-            after = lifecycle.look(
-                replace(before.life, looks=0 if known is None else known.life.looks),
+            existing = self._watched.get(key)
+            after = lifecycle.apply_check(
+                replace(before.life, failed_checks=0 if existing is None else existing.life.failed_checks),
                 now,
                 verdict,
-                proof=seen.proof,
-                asked=asked,
+                proof=result.proof,
+                requested=requested,
                 held=held,
             )
-            loses = before.served and after is not None and not after.served
-            if loses and suspended_holder(self._durable.desired, before) == claim.app_id:
+            deactivates = before.served and after is not None and not after.served
+            if deactivates and suspended_holder(self._store.state, before) == claim.app_id:
                 # Otherwise its tenant could free the name by removing the proof (16.16).
-                after = replace(before.life, next_look=now + lifecycle.HOUR)
+                after = replace(before.life, next_check=now + lifecycle.HOUR)
             try:
                 if after is None:
-                    await self._durable.delete(key, stored.revision)
+                    await self._store.delete(key, stored.revision)
                     return None
                 record = replace(
                     record,
                     state=after.state,
                     since=after.since,
                     proof=after.proof,
-                    asked=now if asked and after.state is ClaimState.PENDING else before.asked,
+                    asked=now if requested and after.state is ClaimState.PENDING else before.asked,
                 )
-                if known is not None:
-                    known.life = after
-                    self._note(key, known, record)
+                if existing is not None:
+                    existing.life = after
+                    self._update_record(key, existing, record)
                 if record != before:
-                    await self._durable.write(record, stored.revision)
+                    await self._store.write(record, stored.revision)
                 if before.served and not record.served:
-                    self._tell_others(record)
-                return after.next_look
+                    self._wake_other_claims(record)
+                return after.next_check
             except Conflict:
-                await self._durable.look()
+                await self._store.sync()
             except NameTaken:
                 held = True
-        return self._wall() + AGAIN
+        return self._clock() + RETRY_SECONDS
 
-    async def held(self, claim: DomainClaim, proof: DomainProof) -> bool:
+    async def is_held_by_other(self, claim: DomainClaim, proof: DomainProof) -> bool:
         """Return whether another app keeps the domain that `claim` has just proven (7.8).
 
         If the other app's proof is gone, its claim is released. Raises StateUnavailable or
         Conflict.
         """
-        desired = self._durable.desired
-        holder = name_holder(desired, claim.domain)
+        state = self._store.state
+        holder = name_holder(state, claim.domain)
         if holder is None or holder == claim.app_id:
             return False
-        stored = desired.stored(domain_key(claim.domain, holder))
+        stored = state.stored(domain_key(claim.domain, holder))
         if (
             stored is None
             or not isinstance(stored.record, DomainClaim)
@@ -493,60 +493,60 @@ class DomainWatcher:
         ):
             return True
         other = stored.record
-        seen = await self._prober.look(other, other.proof)
-        if not lifecycle.moves(other.life, seen.finding.verdict):
+        result = await self._prober.check(other, other.proof)
+        if not lifecycle.should_move(other.life, result.finding.verdict):
             return True
-        if suspended_holder(self._durable.desired, claim) != suspended_holder(desired, claim):
+        if suspended_holder(self._store.state, claim) != suspended_holder(state, claim):
             return True  # suspended during the check
-        released = lifecycle.release(other.life, self._wall())
-        gone = replace(other, state=released.state, since=released.since, taken=True)
-        await self._durable.write(gone, stored.revision)
+        released = lifecycle.release(other.life, self._clock())
+        updated = replace(other, state=released.state, since=released.since, taken=True)
+        await self._store.write(updated, stored.revision)
         _log.info("domains: %s moves from app %s to %s", claim.domain, holder, claim.app_id)
         return False
 
     async def release(self, app_id: str) -> None:
         """End all claims of an app that is about to be deleted. Raises StateUnavailable."""
         # A claim without an app counts toward no quota, so a tenant must not leave any behind.
-        by = authorship()
-        purge = by is not None and not by.rights.sees(None)
-        for key in tuple(self._of_app.get(app_id, ())):
-            await self._end(key, app_deleted=True, purge=purge)
+        author = authorship()
+        purge = author is not None and not author.rights.can_access(None)
+        for key in tuple(self._keys_by_app.get(app_id, ())):
+            await self._end_claim(key, app_deleted=True, purge=purge)
 
-    async def _end(
+    async def _end_claim(
         self, key: str, *, app_deleted: bool = False, purge: bool = False
     ) -> float | None:
         """Release the claim of a deleted app, and delete a claim that ended long ago."""
-        for _ in range(ATTEMPTS):
-            desired, now = self._durable.desired, self._wall()
-            stored = desired.stored(key)
+        for _ in range(MAX_WRITE_ATTEMPTS):
+            state, now = self._store.state, self._clock()
+            stored = state.stored(key)
             if stored is None or not isinstance(stored.record, DomainClaim):
                 return None
             claim = stored.record
-            orphan = app_deleted or _is_gone(claim.app_id, desired)
+            orphan = app_deleted or _is_app_deleted(claim.app_id, state)
             try:
-                if purge or claim.life.forgotten(now):
-                    await self._durable.delete(key, stored.revision)
+                if purge or claim.life.is_deletable(now):
+                    await self._store.delete(key, stored.revision)
                     return None
-                if orphan and (claim.token or claim.state not in lifecycle.OVER):
+                if orphan and (claim.token or claim.state not in lifecycle.ENDED_STATES):
                     after = lifecycle.release(claim.life, now, app_deleted=True)
-                    gone = replace(claim, state=after.state, since=after.since, token=after.token)
-                    await self._durable.write(gone, stored.revision)
-                    claim = gone
-                return claim.since + lifecycle.FORGOTTEN
+                    updated = replace(claim, state=after.state, since=after.since, token=after.token)
+                    await self._store.write(updated, stored.revision)
+                    claim = updated
+                return claim.since + lifecycle.RETENTION_SECONDS
             except Conflict:
-                await self._durable.look()
-        return self._wall() + AGAIN
+                await self._store.sync()
+        return self._clock() + RETRY_SECONDS
 
-    def _with(self, claim: DomainClaim, seen: Seen, now: float) -> DomainClaim:
+    def _with_result(self, claim: DomainClaim, result: CheckResult, now: float) -> DomainClaim:
         """Return the claim with this cluster's result, keeping the stored one if it
         is unchanged.
         """
-        finding = replace(seen.finding, seen=seen.finding.seen[:MAX_SEEN])
-        looks = dict(claim.looks)
-        last = looks.get(self._cluster)
-        if last is None or (last.proof, last.finding) != (seen.proof, finding):
-            looks[self._cluster] = Look(now, seen.proof, finding)
-        return replace(claim, looks=tuple(sorted(looks.items())), zone=seen.zone or claim.zone)
+        finding = replace(result.finding, seen=result.finding.seen[:MAX_SEEN_CHARS])
+        checks = dict(claim.looks)
+        last = checks.get(self._cluster)
+        if last is None or (last.proof, last.finding) != (result.proof, finding):
+            checks[self._cluster] = ClusterCheck(now, result.proof, finding)
+        return replace(claim, looks=tuple(sorted(checks.items())), zone=result.zone or claim.zone)
 
 
 def _rank(key: str, gateway: str) -> float:
@@ -555,17 +555,17 @@ def _rank(key: str, gateway: str) -> float:
     return int.from_bytes(digest, "big") / 2**32
 
 
-def _is_gone(app_id: str, desired: Desired) -> bool:
+def _is_app_deleted(app_id: str, state: ConfigState) -> bool:
     """Return whether an app is not registered. An unreadable record counts as registered."""
-    return app_key(app_id) not in desired.records
+    return app_key(app_id) not in state.records
 
 
-def _course(claim: DomainClaim) -> tuple[object, ...]:
+def _schedule_inputs(claim: DomainClaim) -> tuple[object, ...]:
     """Return the fields that determine a claim's check schedule."""
-    verdicts = [(cluster, look.finding.verdict) for cluster, look in claim.looks]
+    verdicts = [(cluster, check.finding.verdict) for cluster, check in claim.looks]
     return claim.state, claim.mapped, claim.since, claim.asked, claim.token, verdicts
 
 
-def _row(claim: DomainClaim) -> float:
+def _backoff_start(claim: DomainClaim) -> float:
     """Return when the current backoff began: at the state change or the last requested check."""
     return max(claim.since, claim.asked) if claim.state is ClaimState.PENDING else claim.since

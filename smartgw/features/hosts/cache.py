@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from smartgw.features.hosts.problems import HOSTS_FROM_CACHE
 from smartgw.features.hosts.recording import Recording
-from smartgw.state.disk.bundle import COUNTS, Form, malformed
-from smartgw.state.disk.folder import FileNames, KeptFolder, SnapshotWriter, Stamp, check, stamp_of
+from smartgw.state.disk.bundle import SAFE_INTEGERS, SignedFormat, malformed
+from smartgw.state.disk.folder import FileKind, StateFolder, SnapshotWriter, Stamp, check_stamp, stamp_of
 from smartgw.state.problems import DISK_FULL
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_id
-from smartgw_hosts.protocol.messages import Description, description_members, read_description
+from smartgw_hosts.protocol.messages import Description, description_to_json, read_description
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.event_log import RecordedPool
@@ -31,7 +31,7 @@ from smartgw_hosts.resolver import CachingResolver
 _log = logging.getLogger(__name__)
 
 
-FORM: Final = Form(b"smartgw-snapshot", b"smartgw/state/v1", 1, 128 << 20)
+HOST_SNAPSHOT_FORMAT: Final = SignedFormat(b"smartgw-snapshot", b"smartgw/state/v1", 1, 128 << 20)
 """Readers ignore unknown fields, so fields can be added without a new format version.
 
 50,000 hosts with ten apps each take 25 MB.
@@ -39,7 +39,7 @@ FORM: Final = Form(b"smartgw-snapshot", b"smartgw/state/v1", 1, 128 << 20)
 
 
 @dataclass(frozen=True, slots=True)
-class Contents(Stamp):
+class HostSnapshot(Stamp):
     """The contents of a snapshot. `tunneled` is the number of hosts that had tunnels."""
 
     hosts: tuple[KnownHost, ...]
@@ -52,7 +52,7 @@ def encode_host(host: KnownHost) -> str:
         {
             "id": host.host_id,
             "boot": host.boot,
-            **description_members(host.description),
+            **description_to_json(host.description),
             **({"resolved": host.resolved} if host.resolved else {}),
         },
         ensure_ascii=False,
@@ -71,39 +71,39 @@ def encode(
 ) -> bytes:
     """Return the signed file with hosts from `encode_host`."""
     # "tunnelled" is the stored spelling, which existing cache files use.
-    head = json.dumps({**Stamp(cluster, generation, time).members(), "tunnelled": tunneled})
+    head = json.dumps({**Stamp(cluster, generation, time).to_json(), "tunnelled": tunneled})
     body = b'%b, "hosts": [\n%b\n]}\n' % (head[:-1].encode(), ",\n".join(hosts).encode())
-    return FORM.seal(body, identity)
+    return HOST_SNAPSHOT_FORMAT.seal(body, identity)
 
 
-def decode(data: bytes, *, cluster: str, key: PublicKey, seen: int) -> Contents:
+def decode(data: bytes, *, cluster: str, key: PublicKey, min_generation: int) -> HostSnapshot:
     """Parse and verify a snapshot. `min_generation` is the highest generation written locally.
 
     Raises:
         SnapshotRefused: the file is incomplete or outdated, or its signature or version is wrong.
     """
-    body = FORM.body(data, key)
+    body = HOST_SNAPSHOT_FORMAT.body(data, key)
     try:
-        members = parse_object(body)
-        stamp = stamp_of(members)
-        entries = members.get("hosts")
+        fields = parse_object(body)
+        stamp = stamp_of(fields)
+        entries = fields.get("hosts")
         if not isinstance(entries, list):
             raise ValueError("hosts: must be a list")
-        hosts, tunneled = tuple(map(_host, entries)), members.get("tunnelled", 0)
-        if type(tunneled) is not int or tunneled not in COUNTS:
+        hosts, tunneled = tuple(map(_parse_host, entries)), fields.get("tunnelled", 0)
+        if type(tunneled) is not int or tunneled not in SAFE_INTEGERS:
             raise ValueError("tunnelled: must be 0 to 2**53 - 1")
     except ValueError as error:
         raise malformed(error) from None
-    check(stamp, cluster, seen)
-    return Contents(stamp.cluster, stamp.generation, stamp.time, hosts, tunneled)
+    check_stamp(stamp, cluster, min_generation)
+    return HostSnapshot(stamp.cluster, stamp.generation, stamp.time, hosts, tunneled)
 
 
-def _host(entry: object) -> KnownHost:
+def _parse_host(entry: object) -> KnownHost:
     """Parse and validate one host, which a different version may have written."""
     if not isinstance(entry, dict):
         raise ValueError("hosts: must be objects")
     boot, resolved = entry.get("boot"), entry.get("resolved", [])
-    if type(boot) is not int or boot not in COUNTS:
+    if type(boot) is not int or boot not in SAFE_INTEGERS:
         raise ValueError("boot: must be 0 to 2**53 - 1")
     if not isinstance(resolved, list) or not all(isinstance(ip, str) for ip in resolved):
         raise ValueError("resolved: must be a list of addresses")
@@ -111,31 +111,31 @@ def _host(entry: object) -> KnownHost:
     return KnownHost(host_id, boot, read_description(entry), tuple(resolved))
 
 
-INTERVAL: Final = 3.0
+WRITE_INTERVAL: Final = 3.0
 """Minimum seconds between writes."""
-REFRESH: Final = 60.0
+REFRESH_INTERVAL: Final = 60.0
 """Seconds after which an unchanged snapshot is rewritten, to keep its timestamp current."""
-SETTLE: Final = 10.0
+VERIFICATION_TIMEOUT: Final = 10.0
 """Maximum seconds that startup waits for all restored hosts to be verified."""
-SLICE: Final = 64
+HOSTS_PER_BATCH: Final = 64
 """Number of hosts to encode before releasing the GIL to the event loop."""
 
 
-class HostsFolder(KeptFolder):
+class HostsFolder(StateFolder):
     """Stores the host snapshot, which is replaced atomically, and its generation number."""
 
     def __init__(self, path: Path, cluster: str, seed_file: Path | None = None) -> None:
-        lost = "hosts will be rediscovered through NATS"
-        names = FileNames(name="snapshot", prefix="", most=FORM.most, lost=lost)
+        consequence = "hosts will be rediscovered through NATS"
+        names = FileKind(name="snapshot", prefix="", max_bytes=HOST_SNAPSHOT_FORMAT.max_bytes, consequence=consequence)
         super().__init__(path, names, seed_file)
         self._cluster = cluster
 
-    def load(self) -> Contents | None:
+    def load(self) -> HostSnapshot | None:
         """Read the snapshot. An invalid file is renamed and logged."""
         key = self.identity().public_key
-        seen = self._reached()[0]
+        min_generation = self._read_generation()[0]
         contents = self._load(
-            lambda: decode(self._read(self.name), cluster=self._cluster, key=key, seen=seen)
+            lambda: decode(self._read(self.name), cluster=self._cluster, key=key, min_generation=min_generation)
         )
         if contents is not None:
             self.generation = contents.generation
@@ -146,7 +146,7 @@ class HostsFolder(KeptFolder):
         identity = self.identity()
         self._take_lock()
         # During a handover, the previous process may have written since the snapshot was loaded.
-        generation = max(self.generation, self._reached()[0]) + 1
+        generation = max(self.generation, self._read_generation()[0]) + 1
         data = encode(
             hosts,
             cluster=self._cluster,
@@ -161,7 +161,7 @@ class HostsFolder(KeptFolder):
         self._replace(self._generation_file, b"%d\n" % generation)
 
 
-class LastGood(SnapshotWriter[Contents]):
+class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
     """Writes snapshots of the healthy hosts in `records()` and the `tunneled` host count.
 
     `wall` returns Unix seconds, and `clock` returns monotonic seconds.
@@ -174,18 +174,18 @@ class LastGood(SnapshotWriter[Contents]):
         seed_file: Path | None,
         records: Callable[[], Iterable[HostRecord]],
         *,
-        interval: float = INTERVAL,
+        interval: float = WRITE_INTERVAL,
         wall: Callable[[], float] = time.time,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._files = HostsFolder(folder, cluster, seed_file)
-        super().__init__(self._files, interval=interval, refresh=REFRESH, wall=wall)
+        super().__init__(self._files, interval=interval, refresh=REFRESH_INTERVAL, wall=wall)
         self.tunneled = 0
         self._records = records
         self._clock = clock
         self._resolver = CachingResolver()
         self._started = clock()
-        self._proven = False
+        self._any_verified = False
         self._encoded: dict[str, tuple[HostRecord, str]] = {}
 
     async def load(self, resolver: CachingResolver) -> tuple[KnownHost, ...]:
@@ -210,16 +210,16 @@ class LastGood(SnapshotWriter[Contents]):
     def changed(self, records: Iterable[HostRecord]) -> None:
         """Schedule a snapshot write after hosts have changed."""
         self.mark_dirty()
-        if not self._proven:
-            self._proven = any(record.state is HostState.HEALTHY for record in records)
+        if not self._any_verified:
+            self._any_verified = any(record.state is HostState.HEALTHY for record in records)
 
-    def serves(self, record: Callable[[str], HostRecord | None]) -> bool:
+    def can_serve(self, record: Callable[[str], HostRecord | None]) -> bool:
         """Return whether enough restored hosts have been verified for the gateway to serve."""
-        if self.restored is None or not self._proven:
+        if self.restored is None or not self._any_verified:
             return False
         known = [record(host.host_id) for host in self.restored.hosts]
         waiting = any(host is not None and host.reason == "restored" for host in known)
-        if waiting and self._clock() < self._started + SETTLE:
+        if waiting and self._clock() < self._started + VERIFICATION_TIMEOUT:
             return False
         return any(host is not None and host.state is HostState.HEALTHY for host in known)
 
@@ -233,16 +233,16 @@ class LastGood(SnapshotWriter[Contents]):
             return "snapshot: none yet"
         return "snapshot: none of its hosts has been verified"
 
-    def outage_faults(self) -> Iterator[PartFault]:
+    def outage_faults(self) -> Iterator[Finding]:
         """Yield a finding if the gateway still relies on the hosts from the snapshot."""
-        if self.restored is not None and not self._whole():
+        if self.restored is not None and not self._is_complete():
             age = max(0.0, self._wall() - self.restored.time)
-            yield PartFault(HOSTS_FROM_CACHE, {"age": round(age)})
+            yield Finding(HOSTS_FROM_CACHE, {"age": round(age)})
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield a finding if the snapshot cannot be written."""
         if self.fault:
-            yield PartFault(DISK_FULL, {"why": f"the hosts {self.fault}"})
+            yield Finding(DISK_FULL, {"why": f"the hosts {self.fault}"})
 
     def status(self) -> dict[str, Any]:
         """Return the snapshot's section of the status. Ages are in seconds."""
@@ -254,27 +254,27 @@ class LastGood(SnapshotWriter[Contents]):
             else {"hosts": len(restored.hosts), "age_seconds": round(now - restored.time, 1)},
         }
 
-    def read(self) -> Contents | None:
+    def read(self) -> HostSnapshot | None:
         return self._files.load()
 
-    def make(self) -> Callable[[float], None]:
+    def prepare_write(self) -> Callable[[float], None]:
         # Records are immutable, so another thread can read them safely.
-        records = [record for record in self._records() if _was_good(record)]
+        records = [record for record in self._records() if _should_persist(record)]
         return lambda wall: self._files.write(self._encode(records), wall, self.tunneled)
 
     def _encode(self, records: Sequence[HostRecord]) -> list[str]:
         before, self._encoded = self._encoded, {}
         for number, record in enumerate(records):
-            kept = before.get(record.host_id)
-            if kept is None or kept[0] is not record:
-                kept = record, encode_host(self._known(record))
-            self._encoded[record.host_id] = kept
-            if number % SLICE == SLICE - 1:
+            cached = before.get(record.host_id)
+            if cached is None or cached[0] is not record:
+                cached = record, encode_host(self._known(record))
+            self._encoded[record.host_id] = cached
+            if number % HOSTS_PER_BATCH == HOSTS_PER_BATCH - 1:
                 time.sleep(0)
         return [text for _, text in self._encoded.values()]
 
     def _known(self, record: HostRecord) -> KnownHost:
-        described = Description(
+        description = Description(
             record.address,
             record.apps,
             record.key,
@@ -283,11 +283,11 @@ class LastGood(SnapshotWriter[Contents]):
             record.version,
             http2=record.http2,
         )
-        resolved = self._resolver.known(parse_address(record.address).host, record.host_id)
-        return KnownHost(record.host_id, record.boot, described, resolved)
+        resolved = self._resolver.cached_addresses(parse_address(record.address).host, record.host_id)
+        return KnownHost(record.host_id, record.boot, description, resolved)
 
 
-def _was_good(record: HostRecord) -> bool:
+def _should_persist(record: HostRecord) -> bool:
     """Return whether a host belongs in the snapshot.
 
     Unreachable hosts are included, because restored hosts are verified again anyway. Hosts that
@@ -300,7 +300,7 @@ def _was_good(record: HostRecord) -> bool:
     )
 
 
-LAGGING = 0.25
+LAG_THRESHOLD_SECONDS = 0.25
 """Event loop lag, in seconds, at which the gateway is reported as overloaded."""
 
 
@@ -314,10 +314,10 @@ class DiscoveryState:
         else:
             record = Recording(settings.discovery.record_file, settings.discovery.record_max_bytes)
             self._recording = record
-            self.pool = RecordedPool(settings.cluster, pool, record.note)
-        self._last_good: LastGood | None = None
+            self.pool = RecordedPool(settings.cluster, pool, record.record)
+        self._snapshot: HostSnapshotWriter | None = None
         if settings.state.dir is not None:
-            self._last_good = LastGood(
+            self._snapshot = HostSnapshotWriter(
                 settings.state.dir,
                 settings.cluster,
                 settings.identity.seed_file,
@@ -331,74 +331,74 @@ class DiscoveryState:
         """
         if self._recording is not None:
             self._recording.start(self.pool)
-        return () if self._last_good is None else await self._last_good.load(resolver)
+        return () if self._snapshot is None else await self._snapshot.load(resolver)
 
     def start(self, complete: Callable[[], bool]) -> None:
         """Start writing snapshots once `complete()` reports that all hosts are known."""
-        if self._last_good is not None:
-            self._last_good.start(complete)
+        if self._snapshot is not None:
+            self._snapshot.start(complete)
 
     def changed(self, records: Iterable[HostRecord]) -> None:
         """Schedule a snapshot write after hosts have changed."""
-        if self._last_good is not None:
-            self._last_good.changed(records)
+        if self._snapshot is not None:
+            self._snapshot.changed(records)
 
     @property
     def tunneled_before(self) -> int:
         """The number of hosts that had tunnels before the restart."""
-        kept = self._last_good
-        return 0 if kept is None or kept.restored is None else kept.restored.tunneled
+        snapshot = self._snapshot
+        return 0 if snapshot is None or snapshot.restored is None else snapshot.restored.tunneled
 
-    def keep_tunneled(self, count: int) -> None:
+    def set_tunneled_count(self, count: int) -> None:
         """Update the number of tunneled hosts, and schedule a write if it has changed."""
-        kept = self._last_good
-        if kept is not None and kept.tunneled != count:
-            kept.tunneled = count
-            kept.mark_dirty()
+        snapshot = self._snapshot
+        if snapshot is not None and snapshot.tunneled != count:
+            snapshot.tunneled = count
+            snapshot.mark_dirty()
 
     async def stop(self) -> None:
         """Write pending changes. Further calls do nothing."""
-        if self._last_good is not None:
-            await self._last_good.stop()
+        if self._snapshot is not None:
+            await self._snapshot.stop()
         if self._recording is not None:
             await asyncio.to_thread(self._recording.stop)
 
     def routed(self) -> list[str]:
         """Return the ids of the announced hosts that are healthy."""
-        return [one.host_id for one in self.pool.records() if one.state is HostState.HEALTHY]
+        return [record.host_id for record in self.pool.records() if record.state is HostState.HEALTHY]
 
-    def serves(self) -> bool:
+    def can_serve(self) -> bool:
         """Return whether restored hosts are available, so that the gateway can start
         without NATS.
         """
-        return self._last_good is not None and self._last_good.serves(self.pool.record)
+        return self._snapshot is not None and self._snapshot.can_serve(self.pool.record)
 
     def missing(self) -> Sequence[str]:
         """Return what prevents a start without NATS, or nothing if snapshots are disabled."""
-        return () if self._last_good is None else (self._last_good.missing(),)
+        return () if self._snapshot is None else (self._snapshot.missing(),)
 
-    def outage_faults(self) -> Iterator[PartFault]:
+    def outage_faults(self) -> Iterator[Finding]:
         """Yield the findings that apply only while NATS is unreachable."""
-        if self._last_good is not None:
-            yield from self._last_good.outage_faults()
+        if self._snapshot is not None:
+            yield from self._snapshot.outage_faults()
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield findings about files that cannot be written."""
-        if self._last_good is not None:
-            yield from self._last_good.faults()
+        if self._snapshot is not None:
+            yield from self._snapshot.faults()
         if self._recording is not None and self._recording.fault:
-            yield PartFault(DISK_FULL, {"why": f"the recording {self._recording.fault}"})
+            yield Finding(DISK_FULL, {"why": f"the recording {self._recording.fault}"})
 
     def status(self) -> dict[str, Any]:
         """Return the snapshot and recording status. A disabled part is None."""
         return {
-            "snapshot": None if self._last_good is None else self._last_good.status(),
+            "snapshot": None if self._snapshot is None else self._snapshot.status(),
             "recording": None if self._recording is None else self._recording.status(),
         }
 
 
-def lagging(listener: Discovery | None, now: float) -> Iterator[PartFault]:
+def lag_findings(listener: Discovery | None, now: float) -> Iterator[Finding]:
     """Yield a finding if the event loop is lagging. Lag never makes a host unhealthy (1.7)."""
     recent = 0.0 if listener is None else listener.lag.recent(now)
-    if recent >= LAGGING:
-        yield PartFault(GATEWAY_OVERLOADED, {"late": round(recent * 1000)})
+    if recent >= LAG_THRESHOLD_SECONDS:
+        yield Finding(GATEWAY_OVERLOADED, {"late": round(recent * 1000)})

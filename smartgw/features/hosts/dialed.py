@@ -9,10 +9,10 @@ from typing import Final
 
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageFault, MessageKind
-from smartgw_hosts.registry.grants import Grant, divide
+from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, RejectionReason, MessageKind
+from smartgw_hosts.registry.grants import Grant, partition_apps
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
-from smartgw_hosts.tunnel.opening import TunnelOpening
+from smartgw_hosts.tunnel.opening import TunnelHandshake
 
 TunnelId = tuple[str, int]
 """A replica ID and the tunnel's number within that replica."""
@@ -32,7 +32,7 @@ class Tunnel:
 
 @dataclass(slots=True)
 class _Host:
-    opening: TunnelOpening
+    handshake: TunnelHandshake
     record: HostRecord
     tunnels: dict[TunnelId, Tunnel] = field(default_factory=dict)
     lost_at: float = 0.0
@@ -49,9 +49,9 @@ class TunneledHosts:
         retention: seconds for which an unhealthy host remains listed.
     """
 
-    def __init__(self, patience: float, kept: float) -> None:
-        self._patience = patience
-        self._kept = kept
+    def __init__(self, reconnect_timeout: float, retention: float) -> None:
+        self._reconnect_timeout = reconnect_timeout
+        self._retention = retention
         self._hosts: dict[str, _Host] = {}
         self._tunnels: dict[TunnelId, str] = {}
         self._changed: dict[str, None] = {}
@@ -65,7 +65,7 @@ class TunneledHosts:
         return host_id in self._hosts
 
     @property
-    def served(self) -> int:
+    def connected_count(self) -> int:
         """The number of hosts that have a tunnel."""
         return len(self.boots)
 
@@ -85,7 +85,7 @@ class TunneledHosts:
 
     def pins(self, host_id: str) -> tuple[PublicKey, ...] | None:
         """Return the cluster keys that a known host reported in its newest handshake."""
-        return self._hosts[host_id].opening.pins
+        return self._hosts[host_id].handshake.pins
 
     def last_end(self, host_id: str) -> str:
         """Return the reason why a host's last tunnel closed, or an empty string."""
@@ -95,26 +95,26 @@ class TunneledHosts:
     def known(self) -> list[KnownHost]:
         """Return the hosts that have tunnels or are expected, for the next generation."""
         hosts = self._hosts.values()
-        openings = (host.opening for host in hosts if host.tunnels or host.expected_until)
-        return [KnownHost(one.claims.host_id, one.claims.boot, one.description) for one in openings]
+        handshakes = (host.handshake for host in hosts if host.tunnels or host.expected_until)
+        return [KnownHost(entry.claims.host_id, entry.claims.boot, entry.description) for entry in handshakes]
 
     def expect(self, known: KnownHost, grant: Grant, now: float, timeout: float) -> None:
         """Add a host that had tunnels to the previous generation.
 
         The host counts as healthy for `timeout` seconds, which gives it time to reconnect.
         """
-        host_id, boot, said = known.host_id, known.boot, known.description
+        host_id, boot, description = known.host_id, known.boot, known.description
         claims = Message(
             kind=MessageKind.ANNOUNCE,
             host_id=host_id,
             boot=boot,
             sequence=0,
             time_ms=0,
-            description=said,
+            description=description,
         )
-        opening = TunnelOpening(
+        handshake = TunnelHandshake(
             claims,
-            description=said,
+            description=description,
             cluster="",
             nonce="",
             token=None,
@@ -122,68 +122,68 @@ class TunneledHosts:
             signed=b"",
             signature=b"",
         )
-        host = self._host(opening, now)
+        host = self._get_or_create_host(handshake, now)
         host.lost_at = now
         host.expected_until = now + timeout
-        self._judge(host, grant, now)
+        self._evaluate(host, grant, now)
 
     def is_expected(self, host_id: str) -> bool:
         """Return whether a host from the previous generation is still expected to reconnect."""
         host = self._hosts.get(host_id)
         return host is not None and host.expected_until > 0
 
-    def _host(self, opening: TunnelOpening, now: float) -> _Host:
+    def _get_or_create_host(self, handshake: TunnelHandshake, now: float) -> _Host:
         """Return the host for a handshake, creating it if necessary."""
-        claims, said = opening.claims, opening.description
+        claims, description = handshake.claims, handshake.description
         host = self._hosts.get(claims.host_id)
         if host is None:
             record = HostRecord(
                 claims.host_id,
                 claims.boot,
-                said.address,
-                said.key,
+                description.address,
+                description.key,
                 apps=(),
                 refused_apps=(),
-                weight=said.weight,
-                region=said.region,
-                version=said.version,
+                weight=description.weight,
+                region=description.region,
+                version=description.version,
                 state=HostState.PROVISIONAL,
                 reason="unverified",
                 since=now,
             )
-            host = self._hosts[claims.host_id] = _Host(opening, record)
+            host = self._hosts[claims.host_id] = _Host(handshake, record)
         return host
 
-    def opened(self, tunnel: TunnelId, opening: TunnelOpening, grant: Grant, now: float) -> None:
+    def add_tunnel(self, tunnel: TunnelId, handshake: TunnelHandshake, grant: Grant, now: float) -> None:
         """Add a tunnel. The host description with the highest boot and sequence number wins."""
-        claims, host = opening.claims, self._host(opening, now)
-        before = host.opening.claims
+        claims, host = handshake.claims, self._get_or_create_host(handshake, now)
+        before = host.handshake.claims
         # A process without tunnels has exited, and its successor may have a lower boot number.
-        other = not host.tunnels and claims.boot != before.boot
-        if other or (claims.boot, claims.sequence) >= (before.boot, before.sequence):
-            host.opening = opening
+        restarted = not host.tunnels and claims.boot != before.boot
+        if restarted or (claims.boot, claims.sequence) >= (before.boot, before.sequence):
+            host.handshake = handshake
         host.expected_until = 0.0
         host.tunnels[tunnel] = Tunnel(claims.host_id, now)
         self._tunnels[tunnel] = claims.host_id
-        self.boots[claims.host_id] = host.opening.claims.boot
-        self._judge(host, grant, now)
+        self.boots[claims.host_id] = host.handshake.claims.boot
+        self._evaluate(host, grant, now)
 
-    def ended(self, tunnel: TunnelId, why: str, now: float) -> Tunnel | None:
+    def remove_tunnel(self, tunnel: TunnelId, reason: str, now: float) -> Tunnel | None:
         """Remove and return a tunnel, or return None if it is unknown."""
         host_id = self._tunnels.pop(tunnel, None)
         if host_id is None:
             return None
         host = self._hosts[host_id]
         removed = host.tunnels.pop(tunnel)
-        host.last_end = why
+        host.last_end = reason
         if not host.tunnels:
             host.lost_at = now
             del self.boots[host_id]
         elif host.record.state is HostState.HEALTHY:
-            self._change(host, detail=_count(host))
+            self._change(host, detail=_describe_tunnel_count(host))
         return removed
 
-    def yields(self, announced: HostRecord) -> bool:
+    def yield_to(self, announced: HostRecord) -> bool:
         """Return whether a host announced on NATS replaces the tunneled host with its ID (13.1).
 
         If so, the tunneled host is removed. The newest process wins once it has been verified.
@@ -200,27 +200,27 @@ class TunneledHosts:
         del self._hosts[announced.host_id]
         return True
 
-    def measured(self, place: str, round_trips: Mapping[int, float]) -> None:
+    def record_round_trips(self, replica: str, round_trips: Mapping[int, float]) -> None:
         """Record the round-trip times of a replica's tunnels, keyed by tunnel number."""
         for number, seconds in round_trips.items():
-            host_id = self._tunnels.get((place, number))
+            host_id = self._tunnels.get((replica, number))
             if host_id is not None:
-                self._hosts[host_id].tunnels[place, number].round_trip = seconds
+                self._hosts[host_id].tunnels[replica, number].round_trip = seconds
 
-    def by_place(self, places: Iterable[str]) -> dict[str, int]:
+    def count_by_replica(self, replicas: Iterable[str]) -> dict[str, int]:
         """Return the number of hosts that have tunnels to each of the given replicas."""
-        counts = {place: 0 for place in places}
-        for place, _ in {(place, host_id) for (place, _), host_id in self._tunnels.items()}:
-            if place in counts:
-                counts[place] += 1
+        counts = {replica: 0 for replica in replicas}
+        for replica, _ in {(replica, host_id) for (replica, _), host_id in self._tunnels.items()}:
+            if replica in counts:
+                counts[replica] += 1
         return counts
 
-    def left(self, place: str, now: float) -> None:
+    def remove_replica(self, replica: str, now: float) -> None:
         """Remove all tunnels of a replica that has exited."""
-        for tunnel in [tunnel for tunnel in self._tunnels if tunnel[0] == place]:
-            self.ended(tunnel, "lost", now)
+        for tunnel in [tunnel for tunnel in self._tunnels if tunnel[0] == replica]:
+            self.remove_tunnel(tunnel, "lost", now)
 
-    def look(self, grant_of: GrantOf, now: float) -> None:
+    def tick(self, grant_of: GrantOf, now: float) -> None:
         """Apply enrollment changes and timeouts. Call this every half second."""
         for host_id, host in list(self._hosts.items()):
             if now >= host.expected_until:
@@ -229,8 +229,8 @@ class TunneledHosts:
             if not host.tunnels or grant is not host.grant:
                 # Skip unchanged hosts with tunnels: they cannot time out, and there may be
                 # thousands.
-                self._judge(host, grant, now)
-            if not (host.tunnels or host.expected_until) and now >= host.lost_at + self._kept:
+                self._evaluate(host, grant, now)
+            if not (host.tunnels or host.expected_until) and now >= host.lost_at + self._retention:
                 del self._hosts[host_id]
                 self._changed[host_id] = None
 
@@ -240,37 +240,37 @@ class TunneledHosts:
         hosts = [self._hosts[host_id].record for host_id in changed if host_id in self._hosts]
         return hosts, [host_id for host_id in changed if host_id not in self._hosts]
 
-    def _judge(self, host: _Host, grant: Grant, now: float) -> None:
+    def _evaluate(self, host: _Host, grant: Grant, now: float) -> None:
         """Recompute the state of a host."""
         host.grant = grant
-        claims, said = host.opening.claims, host.opening.description
-        if isinstance(grant, Enrollment) and grant.key != said.key:
-            grant = MessageFault.KEY_CHANGED
+        claims, description = host.handshake.claims, host.handshake.description
+        if isinstance(grant, Enrollment) and grant.key != description.key:
+            grant = RejectionReason.KEY_CHANGED
         state, detail = HostState.UNHEALTHY, ""
-        apps, refused = divide(said.apps, grant)
-        if isinstance(grant, MessageFault):
+        apps, refused = partition_apps(description.apps, grant)
+        if isinstance(grant, RejectionReason):
             reason = str(grant)
-        elif not (host.tunnels or host.expected_until) and now >= host.lost_at + self._patience:
-            in_order = host.last_end == "drained"
-            reason = "left" if in_order else "tunnels_lost"
-            detail = "" if in_order else "check the host's log to see why it has not reconnected"
-        elif not said.ready:
-            reason = said.unready_reason
+        elif not (host.tunnels or host.expected_until) and now >= host.lost_at + self._reconnect_timeout:
+            graceful = host.last_end == "drained"
+            reason = "left" if graceful else "tunnels_lost"
+            detail = "" if graceful else "check the host's log to see why it has not reconnected"
+        elif not description.ready:
+            reason = description.unready_reason
             detail = UNREADY_REASONS[reason]
         else:
-            state, reason, detail = HostState.HEALTHY, _READY, _count(host)
+            state, reason, detail = HostState.HEALTHY, _READY, _describe_tunnel_count(host)
         verified = host.record.verified_at
-        if host.tunnels and said.ready:
+        if host.tunnels and description.ready:
             verified = max(tunnel.since for tunnel in host.tunnels.values())
         self._change(
             host,
             boot=claims.boot,
-            address=said.address,
-            key=said.key,
-            weight=said.weight,
-            region=said.region,
-            version=said.version,
-            http2=said.http2,
+            address=description.address,
+            key=description.key,
+            weight=description.weight,
+            region=description.region,
+            version=description.version,
+            http2=description.http2,
             apps=apps,
             refused_apps=refused,
             granted=grant.apps if isinstance(grant, Enrollment) else (),
@@ -288,6 +288,6 @@ class TunneledHosts:
             self._changed[after.host_id] = None
 
 
-def _count(host: _Host) -> str:
+def _describe_tunnel_count(host: _Host) -> str:
     count = len(host.tunnels)
     return "1 tunnel" if count == 1 else f"{count} tunnels"

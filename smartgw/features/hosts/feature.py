@@ -7,19 +7,19 @@ from typing import Any
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.metrics import Family, by_label
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.api.operations import Bound
+from smartgw.base.telemetry.problem import Finding
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
-from smartgw.control.health.capacity import Rising
-from smartgw.control.health.events import named
+from smartgw.control.health.capacity import CounterWindow
+from smartgw.control.health.events import summarize_names
 from smartgw.features.hosts.api.drain import DrainApi
 from smartgw.features.hosts.api.enrollments import ENROLLMENTS_API, TokensApi
 from smartgw.features.hosts.api.hosts import HostsApi
-from smartgw.features.hosts.cache import DiscoveryState, lagging
+from smartgw.features.hosts.cache import DiscoveryState, lag_findings
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
-from smartgw.features.hosts.monitor import HostWatch
+from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.problems import (
     APP_DOWN,
     ENROLLMENT_REJECTED,
@@ -35,17 +35,17 @@ from smartgw.features.hosts.problems import (
 )
 from smartgw.features.hosts.records import DRAINS, KINDS, HostDrain
 from smartgw.features.hosts.status import discovery_families, host_sections, hosts_by_state
-from smartgw.features.hosts.trust import Trust
+from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.proxy.worker import topics
 from smartgw.routing.table import HostUpdate
-from smartgw.routing.tunnels import RETURN_SECONDS
-from smartgw.state.bus import outage
-from smartgw.state.desired import Desired, StateDifference
-from smartgw_hosts.protocol.messages import MessageFault
+from smartgw.routing.tunnels import RECONNECT_SECONDS
+from smartgw.state.bus import outage_findings
+from smartgw.state.desired import ConfigState, StateDiff
+from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, KnownHost
 
-_FORGED = (str(MessageFault.BAD_SIGNATURE), str(MessageFault.UNKNOWN_KEY))
+_FORGERY_REASONS = (str(RejectionReason.BAD_SIGNATURE), str(RejectionReason.UNKNOWN_KEY))
 _SLICE_SECONDS = 0.002
 """How long a check may run before yielding to the event loop."""
 
@@ -87,16 +87,16 @@ class HostsFeature(Feature):
         super().__init__(context)
         settings = context.settings
         self.state = DiscoveryState(settings, pool_settings(settings))
-        self.dialed = TunneledHosts(RETURN_SECONDS, settings.discovery.unhealthy_ttl)
+        self.dialed = TunneledHosts(RECONNECT_SECONDS, settings.discovery.unhealthy_ttl)
         self.known = KnownHosts(self.state, self.dialed, self._update, self._route)
-        self.trust: Trust | None = None
+        self.trust: EnrollmentRegistry | None = None
         """The enrollments, or None if hosts are trusted on first use."""
         self._cached: Iterable[KnownHost] = ()
-        self.monitor = HostWatch(settings.cluster, context.changes.events)
-        self._forged = Rising()
+        self.monitor = HostMonitor(settings.cluster, context.changes.events)
+        self._forged = CounterWindow()
         context.readiness.hosts = self.state
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return (
             *HostsApi(self.context, self.known, self.dialed, self.is_app_closed).bounds,
             *DrainApi(self.context, self.known).bounds,
@@ -109,15 +109,15 @@ class HostsFeature(Feature):
         settings = context.settings
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
         if settings.enrollment.mode == "required":
-            self.trust = Trust(
+            self.trust = EnrollmentRegistry(
                 settings.enrollment.file, settings.cluster, context.readiness.declare
             )
         self.known.discovery = Discovery(
-            context.bus,
+            context.nats_client,
             self.state.pool,
             self.trust,
             prober=context.data_plane.local.pools,
-            on_update=self.known.announced,
+            on_update=self.known.apply_announced,
             degraded=context.nats.degraded,
         )
         self._cached = await self.state.load(context.data_plane.local.pools.dialer.hosts)
@@ -126,22 +126,22 @@ class HostsFeature(Feature):
         assert self.known.discovery is not None, "not loaded"
         await self.known.discovery.start(self._cached)
         self._cached = ()
-        self.state.start(lambda: self.context.readiness.listened)
+        self.state.start(lambda: self.context.readiness.discovery_complete)
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if changed.of(DRAINS):
             cluster = self.context.settings.cluster
-            self.known.follow_drains(
+            self.known.apply_drains(
                 {
-                    one.host_id
-                    for one in state.listed_records(DRAINS, HostDrain)
-                    if one.cluster == cluster
+                    drain.host_id
+                    for drain in state.listed_records(DRAINS, HostDrain)
+                    if drain.cluster == cluster
                 }
             )
 
     def prepare_reload(self, settings: Settings) -> None:
         if self.trust is not None:
-            self.trust.follow(settings.enrollment.file)
+            self.trust.set_path(settings.enrollment.file)
 
     async def release_files(self) -> None:
         await self.state.stop()
@@ -151,33 +151,33 @@ class HostsFeature(Feature):
             await self.known.discovery.stop()
         await self.state.stop()
 
-    def faults(self) -> Iterable[PartFault]:
+    def findings(self) -> Iterable[Finding]:
         context = self.context
-        yield from outage(context.bus, self.monitor.healthy)
-        if unheard := self.state.pool.unheard():
-            yield PartFault(HEARTBEATS_MISSING, {"hosts": named(unheard)})
+        yield from outage_findings(context.nats_client, self.monitor.healthy)
+        if missing_heartbeats := self.state.pool.silent_hosts():
+            yield Finding(HEARTBEATS_MISSING, {"hosts": summarize_names(missing_heartbeats)})
         if context.settings.enrollment.mode == "first-use":
-            yield PartFault(TRUST_ON_FIRST_USE)
+            yield Finding(TRUST_ON_FIRST_USE)
         if self.trust is not None:
             yield from self.trust.faults()
         yield from self.state.faults()
-        if not context.bus.connected:
+        if not context.nats_client.connected:
             yield from self.state.outage_faults()
-        yield from lagging(self.known.discovery, time.monotonic())
+        yield from lag_findings(self.known.discovery, time.monotonic())
 
-    async def check(self, now: float) -> Sequence[PartFault]:
+    async def check(self, now: float) -> Sequence[Finding]:
         context = self.context
         view = context.view
         discovery = self.known.discovery
         assert discovery is not None, "not loaded"
         steps = self.monitor.faults(
             now,
-            skewed=discovery.wrong_clocks.shown((), now),
+            skewed=discovery.clock_skew.status_records((), now),
             owns=lambda app_id: view.owner(app_id) in (None, context.settings.cluster),
             expected=context.apps.is_active,
             peers=view.failover and bool(view.peers),
-            duplicates=discovery.duplicates.lasting(now),
-            missed=filter(context.apps.needs_hosts, context.monitor.traffic.missed()),
+            duplicates=discovery.duplicates.confirmed(now),
+            missed=filter(context.apps.needs_hosts, context.monitor.traffic.apps_without_hosts()),
             catalog_only=context.apps.is_catalog_only,
         )
         faults = []
@@ -188,9 +188,9 @@ class HostsFeature(Feature):
             if time.monotonic() - since >= _SLICE_SECONDS:
                 await asyncio.sleep(0)
                 since = time.monotonic()
-        refused = self._refused()
-        if forged := self._forged.rise(sum(refused.get(reason, 0) for reason in _FORGED), now):
-            faults.append(PartFault(FORGED_MESSAGES, {"count": forged}))
+        refused = self._rejection_counts()
+        if forged := self._forged.increase(sum(refused.get(reason, 0) for reason in _FORGERY_REASONS), now):
+            faults.append(Finding(FORGED_MESSAGES, {"count": forged}))
         return faults
 
     async def status(self) -> Mapping[str, Any]:
@@ -198,8 +198,8 @@ class HostsFeature(Feature):
             "gateway": {"drained_hosts": sorted(self.known.drained)},
             "state": self.state.status(),
             "discovery": {
-                "messages": self.context.bus.counters["messages"],
-                "refused": {reason: count for reason, count in self._refused().items() if count},
+                "messages": self.context.nats_client.counters["messages"],
+                "refused": {reason: count for reason, count in self._rejection_counts().items() if count},
             },
             **await host_sections(self.known.all()),
         }
@@ -210,12 +210,12 @@ class HostsFeature(Feature):
             "smartgw_discovery_messages_rejected_total",
             "Host discovery messages that were rejected.",
             "reason",
-            self._refused(),
+            self._rejection_counts(),
         )
         if self.known.discovery is not None:
             yield from discovery_families(self.known.discovery, time.monotonic())
 
-    def _refused(self) -> dict[str, int]:
+    def _rejection_counts(self) -> dict[str, int]:
         return {str(reason): count for reason, count in self.state.pool.counters.items()}
 
     def _update(self, host: HostRecord) -> HostUpdate:
@@ -227,4 +227,4 @@ class HostsFeature(Feature):
         self, records: Sequence[HostRecord], updates: Sequence[HostUpdate], removed: Sequence[str]
     ) -> None:
         self.context.data_plane.apply(updates, removed)
-        self.monitor.follow(records, removed, time.monotonic())
+        self.monitor.apply_changes(records, removed, time.monotonic())

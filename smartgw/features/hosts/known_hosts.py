@@ -11,7 +11,7 @@ from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE
-from smartgw_hosts.protocol.messages import MessageFault as Refusal
+from smartgw_hosts.protocol.messages import RejectionReason as Refusal
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings
 from smartgw_hosts.resolver import CachingResolver
@@ -48,15 +48,15 @@ class KnownHosts:
         """Return all hosts with their states, including drained ones."""
         records = self._pool.records()
         if dialed := self._dialed.records():
-            ids = {one.host_id for one in dialed}
-            records = [*[one for one in records if one.host_id not in ids], *dialed]
-        return self._shown(records)
+            ids = {entry.host_id for entry in dialed}
+            records = [*[entry for entry in records if entry.host_id not in ids], *dialed]
+        return self._for_display(records)
 
     def find(self, host_id: str) -> HostRecord | None:
         """Return a host, or None if it is unknown."""
         record = self._dialed.record(host_id) or self._pool.record(host_id)
-        found = self._shown([] if record is None else [record])
-        return next((one for one in found if one.host_id == host_id), None)
+        found = self._for_display([] if record is None else [record])
+        return next((entry for entry in found if entry.host_id == host_id), None)
 
     def suspect(self, host_id: str) -> None:
         """Schedule a new verification of a host after a request to it has failed."""
@@ -71,7 +71,7 @@ class KnownHosts:
         self._reroute(host_id)
         return True
 
-    def follow_drains(self, host_ids: set[str]) -> None:
+    def apply_drains(self, host_ids: set[str]) -> None:
         """Apply the drains in the shared state, which also cover hosts that join later."""
         before = self._shared_drains
         self._shared_drains = host_ids
@@ -82,36 +82,36 @@ class KnownHosts:
 
     def _reroute(self, host_id: str) -> None:
         if (record := self._dialed.record(host_id)) is not None:
-            self.dialed([record], [])
+            self.apply_tunneled([record], [])
         elif (record := self._pool.record(host_id)) is not None:
-            self.announced([record], [])
+            self.apply_announced([record], [])
 
     def _forget_drains(self, removed: Sequence[str]) -> None:
-        self.drained.difference_update(one for one in removed if one not in self._shared_drains)
+        self.drained.difference_update(entry for entry in removed if entry not in self._shared_drains)
 
-    def announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
+    def apply_announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply host changes and removals reported through NATS."""
         if len(dialed := self._dialed):
             # A host ID is either announced or tunneled. Tunneled hosts are reported separately.
-            updates = [one for one in updates if dialed.yields(one)]
+            updates = [entry for entry in updates if dialed.yield_to(entry)]
             removed = [host_id for host_id in removed if host_id not in dialed]
         self._route(updates, [*map(self._update, updates)], removed)
         self._forget_drains(removed)
         self._state.changed(updates)
 
-    def dialed(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
+    def apply_tunneled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply changes and removals of tunneled hosts."""
         # The address that a tunneled host reports is the gateway's, so it must not be dialed.
-        told = [replace(self._update(one), address=TUNNEL, resolved=()) for one in updates]
-        self._route([replace(one, address="") for one in updates], told, removed)
+        routing_updates = [replace(self._update(entry), address=TUNNEL, resolved=()) for entry in updates]
+        self._route([replace(entry, address="") for entry in updates], routing_updates, removed)
         self._forget_drains(removed)
-        if announced := [one for one in map(self._pool.record, removed) if one is not None]:
-            self.announced(announced, [])
+        if apply_announced := [entry for entry in map(self._pool.record, removed) if entry is not None]:
+            self.apply_announced(apply_announced, [])
 
-    def _shown(self, records: list[HostRecord]) -> list[HostRecord]:
+    def _for_display(self, records: list[HostRecord]) -> list[HostRecord]:
         if self.discovery is not None:
-            records = self.discovery.wrong_clocks.shown(records, time.monotonic())
-        return [shown(record, self.drained) for record in records] if self.drained else records
+            records = self.discovery.clock_skew.status_records(records, time.monotonic())
+        return [with_drain_state(record, self.drained) for record in records] if self.drained else records
 
 
 # Reasons for which all connections to an unhealthy host are closed (contract 1.4).
@@ -138,7 +138,7 @@ def host_update(
         weight=record.weight,
         routed=healthy and record.host_id not in drained,
         cut=record.reason in _UNTRUSTED,
-        resolved=resolver.known(parse_address(record.address).host, record.host_id),
+        resolved=resolver.cached_addresses(parse_address(record.address).host, record.host_id),
         granted=record.granted,
         drained=healthy and record.host_id in drained,
         http2=record.http2,
@@ -148,7 +148,7 @@ def host_update(
     )
 
 
-def shown(record: HostRecord, drained: Collection[str]) -> HostRecord:
+def with_drain_state(record: HostRecord, drained: Collection[str]) -> HostRecord:
     """Return the record for the status, where a healthy drained host is shown as `drained`."""
     if record.host_id not in drained or record.state is not HostState.HEALTHY:
         return record

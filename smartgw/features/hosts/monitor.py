@@ -10,10 +10,10 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final
 
-from smartgw.base.telemetry.problem import PartFault, Severity, Subject, SubjectKind
+from smartgw.base.telemetry.problem import Finding, Severity, Subject, SubjectKind
 from smartgw.base.telemetry.sharded_dict import ShardedDict
-from smartgw.base.telemetry.traffic_counts import add_up
-from smartgw.control.health.events import SHOWN, EventKind, EventLog, named
+from smartgw.base.telemetry.traffic_counts import adjust_count
+from smartgw.control.health.events import MAX_LISTED_SUBJECTS, EventKind, EventLog, summarize_names
 from smartgw.features.hosts.problems import (
     APP_DOWN,
     HOST_CLOCK_SKEW,
@@ -28,35 +28,35 @@ from smartgw_hosts.protocol.messages import (
     APP_UNHEALTHY,
     APP_UNREACHABLE,
     APP_UNRESPONSIVE,
-    MessageFault,
+    RejectionReason,
 )
 from smartgw_hosts.registry.records import HostRecord, HostState
 
 RESTART_SECONDS: Final = 10.0
 """Grace period before an app whose hosts all shut down cleanly is reported as down."""
-STEP: Final = 500
+APP_BATCH_SIZE: Final = 500
 """Number of apps checked per batch."""
 
 _VERIFICATION: Final = "verification: "
-_IMPOSTORS: Final = frozenset(
+_IMPOSTOR_REASONS: Final = frozenset(
     f"{_VERIFICATION}{proof}" for proof in (Proof.BAD_STATUS, Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
 )
 """Reasons indicating that a different program is listening at the host's address."""
-_GONE: Final = frozenset(
-    {"lease_expired", *(f"{_VERIFICATION}{one}" for one in (Proof.UNREACHABLE, Proof.TIMEOUT))}
+_UNREACHABLE_REASONS: Final = frozenset(
+    {"lease_expired", *(f"{_VERIFICATION}{entry}" for entry in (Proof.UNREACHABLE, Proof.TIMEOUT))}
 )
 """Reasons indicating that the host is not responding. Which of them appears first depends on
 timing.
 """
 _UNTRUSTED: Final = frozenset(
     {
-        str(MessageFault.NOT_ENROLLED),
-        str(MessageFault.WRONG_CLUSTER),
-        str(MessageFault.EXPIRED_ENROLLMENT),
-        str(MessageFault.KEY_CHANGED),
+        str(RejectionReason.NOT_ENROLLED),
+        str(RejectionReason.WRONG_CLUSTER),
+        str(RejectionReason.EXPIRED_ENROLLMENT),
+        str(RejectionReason.KEY_CHANGED),
     }
 )
-_QUIET: Final = frozenset({"left", "verified", "unverified", "restored"})
+_BENIGN_REASONS: Final = frozenset({"left", "verified", "unverified", "restored"})
 _APP_FIXES: Final = {
     APP_UNREACHABLE: "start the app. The host process is already running.",
     APP_UNHEALTHY: "read the app's log to see why it fails its health check.",
@@ -66,12 +66,12 @@ _HOST_FIX: Final = (
     "check that smartgw host is running. With systemd: systemctl status 'smartgw-host@*'"
 )
 
-Owns = Callable[[str], bool]
+OwnershipCheck = Callable[[str], bool]
 _Effect = Callable[[Sequence[str], bool], str]
 """Describes the impact of apps having no host, given whether this cluster owns them."""
 
 
-class HostWatch:
+class HostMonitor:
     """Tracks unhealthy hosts and the number of hosts per app.
 
     `cluster` is the local cluster. Tunneled hosts are recorded without an address.
@@ -81,7 +81,7 @@ class HostWatch:
         self._cluster = cluster
         self._events = events
         self._hosts: dict[str, HostRecord] = {}
-        self._sick: dict[str, HostRecord] = {}
+        self._unhealthy: dict[str, HostRecord] = {}
         self._healthy: ShardedDict[int] = ShardedDict()
         self._known: ShardedDict[int] = ShardedDict()
         self._unserved: dict[str, tuple[float, HostRecord]] = {}
@@ -90,7 +90,7 @@ class HostWatch:
     @property
     def healthy(self) -> int:
         """The number of healthy hosts."""
-        return len(self._hosts) - len(self._sick)
+        return len(self._hosts) - len(self._unhealthy)
 
     @property
     def total(self) -> int:
@@ -102,19 +102,19 @@ class HostWatch:
         """The apps that verified hosts announce."""
         return tuple(self._known)
 
-    def of_app(self, app_id: str) -> tuple[int, int]:
+    def host_counts(self, app_id: str) -> tuple[int, int]:
         """Return an app's healthy and total host counts."""
         healthy, known = self._healthy.shard(app_id), self._known.shard(app_id)
         return healthy.get(app_id, 0), known.get(app_id, 0)
 
-    def follow(self, updates: Iterable[HostRecord], removed: Iterable[str], now: float) -> None:
+    def apply_changes(self, updates: Iterable[HostRecord], removed: Iterable[str], now: float) -> None:
         """Apply changed and removed hosts. `now` is monotonic."""
         for record in updates:
             before = self._hosts.get(record.host_id)
             self._replace(record.host_id, before, record, now)
             if before is None or (before.state, before.reason) != (record.state, record.reason):
-                what = f"{record.state} ({record.reason})"
-                self._events.note(EventKind.HOST, record.host_id, what)
+                description = f"{record.state} ({record.reason})"
+                self._events.record(EventKind.HOST, record.host_id, description)
         for host_id in removed:
             if (before := self._hosts.get(host_id)) is not None:
                 self._replace(host_id, before, after=None, now=now)
@@ -129,21 +129,21 @@ class HostWatch:
                 continue
             for app_id in record.apps:
                 touched.setdefault(app_id, record)
-                add_up(self._known.shard(app_id), app_id, step)
+                adjust_count(self._known.shard(app_id), app_id, step)
                 if record.state is HostState.HEALTHY:
-                    add_up(self._healthy.shard(app_id), app_id, step)
+                    adjust_count(self._healthy.shard(app_id), app_id, step)
         for app_id, last in touched.items():
             if app_id in self._healthy:
                 self._unserved.pop(app_id, None)
             else:
                 self._unserved.setdefault(app_id, (now, last))
-        self._sick.pop(host_id, None)
+        self._unhealthy.pop(host_id, None)
         if after is None:
             del self._hosts[host_id]
             return
         self._hosts[host_id] = after
         if after.state is not HostState.HEALTHY:
-            self._sick[host_id] = after
+            self._unhealthy[host_id] = after
 
     # ---- findings ----
 
@@ -152,13 +152,13 @@ class HostWatch:
         now: float,
         *,
         skewed: Sequence[HostRecord],
-        owns: Owns,
+        owns: OwnershipCheck,
         expected: Callable[[str], bool],
         peers: bool,
         duplicates: Iterable[tuple[str, str]] = (),
         missed: Iterable[str] = (),
         catalog_only: Callable[[str], bool] = lambda _: False,
-    ) -> Iterator[PartFault | None]:
+    ) -> Iterator[Finding | None]:
         """Yield findings about hosts and apps, with None between batches.
 
         Hosts may change while the generator is suspended.
@@ -172,32 +172,32 @@ class HostWatch:
             missed: apps whose recent requests found no host.
             catalog_only: returns whether an app is used only as a model deployment.
         """
-        without_host = partial(_without_host, peers=peers, catalog_only=catalog_only)
+        without_host = partial(_describe_impact, peers=peers, catalog_only=catalog_only)
         for host_id, address in duplicates:
             facts: dict[str, object] = {"host": host_id, "address": address.partition("://")[2]}
-            yield PartFault(HOST_DUPLICATE, facts, Subject(SubjectKind.HOST, host_id))
+            yield Finding(HOST_DUPLICATE, facts, Subject(SubjectKind.HOST, host_id))
         by_reason: defaultdict[str, list[HostRecord]] = defaultdict(list)
-        wrong = {record.host_id for record in skewed}
-        for record in self._sick.values():
-            if record.host_id not in wrong:
-                by_reason[_class_of(record.reason)].append(record)
+        skewed_ids = {record.host_id for record in skewed}
+        for record in self._unhealthy.values():
+            if record.host_id not in skewed_ids:
+                by_reason[_reason_group(record.reason)].append(record)
         if skewed:
             facts = {"hosts": _names(skewed), "why": skewed[0].detail}
-            yield PartFault(HOST_CLOCK_SKEW, facts, self._subject)
+            yield Finding(HOST_CLOCK_SKEW, facts, self._subject)
         explained: set[str] = set()
-        for some in _in_steps(chain.from_iterable(map(self._apps_of, wrong))):
-            explained.update(some)
+        for batch in _in_batches(chain.from_iterable(map(self._apps_of, skewed_ids))):
+            explained.update(batch)
             yield None
         for reason, records in sorted(by_reason.items()):
-            if reason in _QUIET:
+            if reason in _BENIGN_REASONS:
                 continue
             if reason in _UNTRUSTED:
-                yield _untrusted(reason, records, self._cluster)
+                yield _untrusted_finding(reason, records, self._cluster)
             elif lost := [record for record in records if record.verified_at is not None]:
-                yield from self._lost(reason, lost, explained, owns, without_host)
+                yield from self._unreachable_findings(reason, lost, explained, owns, without_host)
         down: dict[tuple[str, bool], tuple[HostRecord, list[str]]] = {}
-        for some in _in_steps(list(self._unserved)):
-            for app_id in some:
+        for batch in _in_batches(list(self._unserved)):
+            for app_id in batch:
                 if app_id in explained or app_id not in self._unserved:
                     continue
                 since, last = self._unserved[app_id]
@@ -208,7 +208,7 @@ class HostWatch:
                     down.setdefault((last.host_id, owns(app_id)), (last, []))[1].append(app_id)
             yield None
         for (_, severe), (last, apps) in down.items():
-            yield self._down(last, sorted(apps), without_host, severe=severe)
+            yield self._app_down_finding(last, sorted(apps), without_host, severe=severe)
         # An app that has had no host since the gateway started can only be detected by its failed
         # requests.
         self._missed = {
@@ -216,9 +216,9 @@ class HostWatch:
             for app_id in missed
             if app_id not in self._known and app_id not in self._unserved
         }
-        late = (app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS)
-        if never := sorted(app_id for app_id in late if expected(app_id) and owns(app_id)):
-            yield self._never_served(never, without_host, peers=peers)
+        overdue = (app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS)
+        if never_served := sorted(app_id for app_id in overdue if expected(app_id) and owns(app_id)):
+            yield self._never_served_finding(never_served, without_host, peers=peers)
 
     def _apps_of(self, host_id: str) -> Sequence[str]:
         known = self._hosts.get(host_id)
@@ -228,78 +228,78 @@ class HostWatch:
     def _subject(self) -> Subject:
         return Subject(SubjectKind.CLUSTER, self._cluster)
 
-    def _lost(
+    def _unreachable_findings(
         self,
         reason: str,
         records: Sequence[HostRecord],
         explained: set[str],
-        owns: Owns,
+        owns: OwnershipCheck,
         without_host: _Effect,
-    ) -> Iterator[PartFault | None]:
+    ) -> Iterator[Finding | None]:
         """Yield one finding for all hosts that share a reason, and add their apps to `explained`.
 
         Hosts whose address is used by another program are reported individually.
         """
-        groups = [[record] for record in records] if reason in _IMPOSTORS else [records]
+        groups = [[record] for record in records] if reason in _IMPOSTOR_REASONS else [records]
         for group in groups:
             apps: set[str] = set()
             down: list[str] = []
             severe = False
-            for some in _in_steps(chain.from_iterable(record.apps for record in group)):
-                new = set(some) - apps
+            for batch in _in_batches(chain.from_iterable(record.apps for record in group)):
+                new = set(batch) - apps
                 apps |= new
                 explained |= new
                 found = self._unserved.keys() & new
                 # Only the first few apps are listed, so the rest need no sorting.
-                down += found if len(down) >= SHOWN else sorted(found)
+                down += found if len(down) >= MAX_LISTED_SUBJECTS else sorted(found)
                 severe = severe or any(map(owns, found))
                 yield None
             severity = Severity.CRITICAL if severe else Severity.WARNING
             facts: dict[str, object] = {
-                "effect": without_host(down, severe) if down else self._no_effect(apps)
+                "effect": without_host(down, severe) if down else self._describe_no_impact(apps)
             }
-            if reason in _IMPOSTORS:
+            if reason in _IMPOSTOR_REASONS:
                 (host,) = group
-                what = reason.removeprefix(_VERIFICATION)
+                description = reason.removeprefix(_VERIFICATION)
                 facts |= {
                     "host": host.host_id,
                     "address": host.address.partition("://")[2],
                     "port": parse_address(host.address).port,
-                    "why": f"it responded with {host.detail}" if host.detail else what,
+                    "why": f"it responded with {host.detail}" if host.detail else description,
                 }
                 subject = Subject(SubjectKind.HOST, host.host_id)
-                yield PartFault(HOST_UNVERIFIED, facts, subject, severity, apps=apps)
+                yield Finding(HOST_UNVERIFIED, facts, subject, severity, apps=apps)
                 continue
-            reasons = sorted({one.reason.removeprefix(_VERIFICATION) for one in group})
-            addresses = sorted(one.address.partition("://")[2] for one in group if one.address)
+            reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in group})
+            addresses = sorted(entry.address.partition("://")[2] for entry in group if entry.address)
             # Hosts that have never been verified are excluded from the total.
-            strangers = sum(one.verified_at is None for one in self._sick.values())
+            unverified_count = sum(entry.verified_at is None for entry in self._unhealthy.values())
             facts |= {
                 "lost": len(group),
-                "all": len(self._hosts) - strangers,
+                "all": len(self._hosts) - unverified_count,
                 "cluster": self._cluster,
                 "hosts": _names(group),
-                "at": f" ({named(addresses)})" if addresses else "",
+                "at": f" ({summarize_names(addresses)})" if addresses else "",
                 "why": ", ".join(reasons),
                 "next": _APP_FIXES.get(reason, _HOST_FIX),
             }
-            yield PartFault(HOSTS_UNREACHABLE, facts, self._subject, severity, apps=apps)
+            yield Finding(HOSTS_UNREACHABLE, facts, self._subject, severity, apps=apps)
 
-    def _no_effect(self, apps: set[str]) -> str:
+    def _describe_no_impact(self, apps: set[str]) -> str:
         first = next(iter(apps), "")
         if len(apps) > 1:
             return f"No requests are failing yet: all {len(apps)} apps have other hosts."
-        served, known = self.of_app(first)
+        served, known = self.host_counts(first)
         return f"No requests are failing yet: {first} has {served} of {known} hosts."
 
-    def _down(
+    def _app_down_finding(
         self, last: HostRecord, apps: list[str], without_host: _Effect, *, severe: bool
-    ) -> PartFault:
+    ) -> Finding:
         """Return the finding for apps that lost the same last host.
 
         `severe` is true if this cluster owns the apps.
         """
-        address, names = last.address.partition("://")[2], named(apps)
+        address, names = last.address.partition("://")[2], summarize_names(apps)
         machine = address.rpartition(":")[0] or "its machine"
         effect = without_host(apps, severe)
         if severe and len(apps) == 1:
@@ -314,14 +314,14 @@ class HostWatch:
         }
         severity = Severity.CRITICAL if severe else Severity.WARNING
         kind, name = (SubjectKind.HOST, last.host_id) if apps[1:] else (SubjectKind.APP, apps[0])
-        return PartFault(APP_DOWN, facts, Subject(kind, name), severity)
+        return Finding(APP_DOWN, facts, Subject(kind, name), severity)
 
-    def _never_served(
+    def _never_served_finding(
         self, apps: Sequence[str], without_host: _Effect, *, peers: bool
-    ) -> PartFault:
+    ) -> Finding:
         """Return the finding for locally owned apps that have never had a healthy host."""
         facts = {
-            "app": named(apps),
+            "app": summarize_names(apps),
             "cluster": self._cluster,
             "why": "no host has joined this cluster" + (", which is the owner" if peers else ""),
             "effect": without_host(apps, True),
@@ -330,11 +330,11 @@ class HostWatch:
                 "its command to diagnose it."
             ),
         }
-        wanted = set(apps)
+        app_ids = set(apps)
         waiting = [
             record
-            for record in self._sick.values()
-            if record.reason in _APP_FIXES and not wanted.isdisjoint(record.apps)
+            for record in self._unhealthy.values()
+            if record.reason in _APP_FIXES and not app_ids.isdisjoint(record.apps)
         ]
         if waiting:
             hosts = _names(waiting)
@@ -344,19 +344,19 @@ class HostWatch:
                 facts["why"] = f"{hosts} joined, but the app fails its health check"
                 facts["next"] = f"Fix the app. The log of {hosts} has the result of the check."
         subject = self._subject if apps[1:] else Subject(SubjectKind.APP, apps[0])
-        return PartFault(APP_DOWN, facts, subject)
+        return Finding(APP_DOWN, facts, subject)
 
 
-def _in_steps(apps: Iterable[str]) -> Iterator[list[str]]:
+def _in_batches(apps: Iterable[str]) -> Iterator[list[str]]:
     rest = iter(apps)
-    while some := list(islice(rest, STEP)):
-        yield some
+    while batch := list(islice(rest, APP_BATCH_SIZE)):
+        yield batch
 
 
-def _without_host(
+def _describe_impact(
     app_ids: Sequence[str], severe: bool, *, peers: bool, catalog_only: Callable[[str], bool]
 ) -> str:
-    apps = named(app_ids)
+    apps = summarize_names(app_ids)
     if all(map(catalog_only, app_ids)):
         return f"Model calls for {apps} fall back to another deployment, or get 503 if none is up."
     if not severe:
@@ -366,18 +366,18 @@ def _without_host(
     return f"Clients of {apps} get 503."
 
 
-def _class_of(reason: str) -> str:
-    return "lease_expired" if reason in _GONE else reason
+def _reason_group(reason: str) -> str:
+    return "lease_expired" if reason in _UNREACHABLE_REASONS else reason
 
 
-def _untrusted(reason: str, records: Sequence[HostRecord], cluster: str) -> PartFault:
+def _untrusted_finding(reason: str, records: Sequence[HostRecord], cluster: str) -> Finding:
     facts = {"hosts": _names(records), "why": reason}
     # A host that was verified before is legitimate, so losing its enrollment deserves a warning.
-    ours = any(record.verified_at is not None for record in records)
-    severity = Severity.WARNING if ours else None
+    was_verified = any(record.verified_at is not None for record in records)
+    severity = Severity.WARNING if was_verified else None
     subject = Subject(SubjectKind.CLUSTER, cluster)
-    return PartFault(HOST_NOT_ENROLLED, facts, subject, severity)
+    return Finding(HOST_NOT_ENROLLED, facts, subject, severity)
 
 
 def _names(records: Sequence[HostRecord]) -> str:
-    return named(sorted(record.host_id for record in records))
+    return summarize_names(sorted(record.host_id for record in records))

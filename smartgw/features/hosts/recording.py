@@ -20,12 +20,12 @@ from smartgw_hosts.registry import event_log
 from smartgw_hosts.registry.event_log import Input
 from smartgw_hosts.registry.pool import Pool
 
-FLUSH: Final = 0.2
-QUEUED: Final = 50_000
+FLUSH_INTERVAL: Final = 0.2
+MAX_QUEUED_INPUTS: Final = 50_000
 """Maximum number of inputs waiting to be written. Each takes about one kilobyte."""
-SLICE: Final = 32
+LINES_PER_BATCH: Final = 32
 """Number of lines to encode before releasing the GIL to the event loop."""
-RETRY: Final = 10.0
+RETRY_DELAY: Final = 10.0
 """Seconds before a failed recording is restarted."""
 
 _log = logging.getLogger(__name__)
@@ -37,26 +37,26 @@ class Recording:
     The file and its rotated predecessor, `path`.1, together take at most `max_bytes` bytes.
     """
 
-    def __init__(self, path: Path, most: int) -> None:
+    def __init__(self, path: Path, max_bytes: int) -> None:
         self.path = path
-        self.before = path.with_name(f"{path.name}.1")
+        self.rotated_path = path.with_name(f"{path.name}.1")
         self.fault = ""
         self.counters = {"lines": 0, "lost": 0}
-        self._most = most // 2
+        self._max_file_bytes = max_bytes // 2
         self._log = RateLimitedLogger(60.0, _log)
         self._pool: Pool | None = None
         self._queue: deque[Input] = deque()
-        self._begin = "start"
+        self._snapshot_reason = "start"
         """The reason why a snapshot must precede the next input, or empty if none is needed."""
-        self._begin_at = 0.0
+        self._snapshot_at = 0.0
         self._wake = threading.Event()
-        self._ending = False
+        self._stopping = False
         self._thread = threading.Thread(target=self._run, name="recording", daemon=True)
         # The remaining attributes are used only by the writer thread.
         self._descriptor: int | None = None
         self._size = 0
-        self._sum = ""
-        self._asked = False
+        self._checksum = ""
+        self._rotation_requested = False
 
     def start(self, pool: Pool) -> None:
         """Start recording the inputs of `pool`."""
@@ -65,24 +65,24 @@ class Recording:
 
     def stop(self) -> None:
         """Flush the remaining lines, blocking for at most 5 seconds."""
-        self._ending = True
+        self._stopping = True
         self._wake.set()
         if self._thread.is_alive():
             self._thread.join(5.0)
 
-    def note(self, entry: Input) -> None:
+    def record(self, entry: Input) -> None:
         """Record an input before the pool processes it. Never waits or raises."""
-        if self._begin:
-            if self._pool is None or entry[1] < self._begin_at:
+        if self._snapshot_reason:
+            if self._pool is None or entry[1] < self._snapshot_at:
                 self.counters["lost"] += 1
                 return
-            begin = event_log.beginning(self._pool, entry[1], time.time(), self._begin)
-            self._begin = ""
-            self._queue.append(begin)
-        elif len(self._queue) >= QUEUED:
+            snapshot = event_log.begin_entry(self._pool, entry[1], time.time(), self._snapshot_reason)
+            self._snapshot_reason = ""
+            self._queue.append(snapshot)
+        elif len(self._queue) >= MAX_QUEUED_INPUTS:
             self._queue.clear()
-            self._begin = "lost"
-            self.counters["lost"] += QUEUED
+            self._snapshot_reason = "lost"
+            self.counters["lost"] += MAX_QUEUED_INPUTS
             return
         self._queue.append(entry)
 
@@ -94,20 +94,20 @@ class Recording:
 
     def _run(self) -> None:
         while True:
-            self._wake.wait(FLUSH)
-            ending = self._ending
+            self._wake.wait(FLUSH_INTERVAL)
+            stopping = self._stopping
             taking_over = predecessor.holds_locks()
             try:
                 self._write_out()
             except OSError as error:
                 if taking_over and isinstance(error, BlockingIOError):
-                    self._restart(FLUSH)
+                    self._restart(FLUSH_INTERVAL)
                 else:
-                    self._failed(error.strerror or str(error))
+                    self._handle_failure(error.strerror or str(error))
             except Exception as error:
-                self._failed(f"internal error: {type(error).__name__}")
+                self._handle_failure(f"internal error: {type(error).__name__}")
                 self._log(logging.ERROR, "internal", "recording: failed", error=error)
-            if ending:
+            if stopping:
                 self._close()
                 return
 
@@ -120,45 +120,45 @@ class Recording:
                 break
             if entry[0] == "begin":
                 self._flush(lines)
-                self._turn(entry[-1])
+                self._open_or_rotate(entry[-1])
             elif self._descriptor is None:
                 self.counters["lost"] += 1
                 continue
-            line, self._sum = event_log.encode(entry, self._sum)
-            if self._size + len(line) > self._most:
+            line, self._checksum = event_log.encode(entry, self._checksum)
+            if self._size + len(line) > self._max_file_bytes:
                 self._flush(lines)
-                self._too_full(entry)
+                self._handle_overflow(entry)
                 continue
             self._size += len(line)
             lines.append(line)
-            if len(lines) % SLICE == 0:
+            if len(lines) % LINES_PER_BATCH == 0:
                 time.sleep(0)
         self._flush(lines)
-        if self._size > self._most * 0.9 and not self._asked:
+        if self._size > self._max_file_bytes * 0.9 and not self._rotation_requested:
             # The event loop queues a snapshot before its next input, which rotates the file.
-            self._asked = True
-            self._begin = "full"
+            self._rotation_requested = True
+            self._snapshot_reason = "full"
 
-    def _turn(self, why: str) -> None:
+    def _open_or_rotate(self, reason: str) -> None:
         """Open the file for a new snapshot, rotating it first if it is full."""
-        self._asked = False
+        self._rotation_requested = False
         if self._descriptor is None:
             self._open()
-        if why == "full" or self._size > self._most * 0.9 or self._of_another_version():
+        if reason == "full" or self._size > self._max_file_bytes * 0.9 or self._has_other_format():
             self._close()
-            os.replace(self.path, self.before)
+            os.replace(self.path, self.rotated_path)
             self._open()
         if self.fault:
             _log.info("recording: writing has resumed")
         self.fault = ""
 
-    def _too_full(self, entry: Input) -> None:
+    def _handle_overflow(self, entry: Input) -> None:
         if entry[0] == "begin" and self._size == 0:
-            self._failed("the host snapshot does not fit; increase discovery.record_max_bytes")
+            self._handle_failure("the host snapshot does not fit; increase discovery.record_max_bytes")
             return
         self.counters["lost"] += 1
         self._close()
-        self._begin = "full"
+        self._snapshot_reason = "full"
 
     def _open(self) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -182,10 +182,10 @@ class Recording:
             self._size = end
             os.ftruncate(self._descriptor, end)
 
-    def _of_another_version(self) -> bool:
+    def _has_other_format(self) -> bool:
         assert self._descriptor is not None
         head = os.pread(self._descriptor, 200, 0)
-        return head != b"" and event_log.format_of(head) != event_log.FORMAT
+        return head != b"" and event_log.recording_format(head) != event_log.FORMAT
 
     def _flush(self, lines: list[bytes]) -> None:
         data = memoryview(b"".join(lines))
@@ -196,20 +196,20 @@ class Recording:
             data = data[os.write(self._descriptor, data) :]
         self.counters["lines"] += count
 
-    def _failed(self, reason: str) -> None:
+    def _handle_failure(self, reason: str) -> None:
         self.fault = f"{self.path} cannot be written ({reason})"
         self._log(
             logging.ERROR,
             reason,
             f"recording: {self.fault}; recording will restart when the file is writable",
         )
-        self._restart(RETRY)
+        self._restart(RETRY_DELAY)
 
     def _restart(self, delay: float) -> None:
         self._close()
         self._queue.clear()
-        self._begin_at = time.monotonic() + delay
-        self._begin = "lost"
+        self._snapshot_at = time.monotonic() + delay
+        self._snapshot_reason = "lost"
 
     def _close(self) -> None:
         if self._descriptor is not None:

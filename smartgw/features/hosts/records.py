@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, stored_as
-from smartgw.control.api.models import AppId, Id, RequestTime, Writable, judged
+from smartgw.control.api.models import AppId, Id, RequestTime, Writable, checked_by
 from smartgw.features.hosts.tokens import MAX_USES, EnrollmentToken, check_digest
 from smartgw.state.kinds import Kind
 from smartgw_hosts.protocol.enrollment import Enrollment, check_patterns
@@ -21,8 +21,8 @@ from smartgw_hosts.protocol.identity import PublicKey
 TOKENS: Final = "tokens"
 """The key prefix of stored enrollment tokens."""
 
-AppPatterns = Annotated[list[AppId], judged(lambda apps: check_patterns(tuple(apps)))]
-Digest = Annotated[str, judged(check_digest)]
+AppPatterns = Annotated[list[AppId], checked_by(lambda apps: check_patterns(tuple(apps)))]
+Digest = Annotated[str, checked_by(check_digest)]
 OptionalExpiry = Annotated[
     UnixSeconds | None,
     Writable(
@@ -146,7 +146,7 @@ ENROLLMENT_FIELDS: Final = {
     "key": Annotated[
         _PublicKey,
         Writable(
-            Annotated[str, judged(PublicKey.parse)],
+            Annotated[str, checked_by(PublicKey.parse)],
             max_length=100,
             json_schema_extra={"pattern": "^(ed25519:[A-Za-z0-9_-]{43}|[0-9A-Fa-f]{64})$"},
             examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"],

@@ -11,7 +11,7 @@ from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord
 
 MAX_APPS_IN_STATUS: Final = 1000
-HOSTS_AT_ONCE: Final = 256
+HOST_BATCH_SIZE: Final = 256
 """Number of hosts to process before yielding to the event loop."""
 
 
@@ -23,14 +23,14 @@ async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
         states[str(host.state)] += 1
         for app_id in host.apps:
             apps.setdefault(app_id, Counter())[str(host.state)] += 1
-        if number % HOSTS_AT_ONCE == HOSTS_AT_ONCE - 1:
+        if number % HOST_BATCH_SIZE == HOST_BATCH_SIZE - 1:
             await asyncio.sleep(0)
-    shown = heapq.nsmallest(MAX_APPS_IN_STATUS, apps)
+    listed_apps = heapq.nsmallest(MAX_APPS_IN_STATUS, apps)
     return {
         "hosts": {"total": len(hosts), "by_state": dict(states)},
         "apps": {
             "total": len(apps),
-            "items": [{"app_id": app, "hosts": dict(apps[app])} for app in shown],
+            "items": [{"app_id": app, "hosts": dict(apps[app])} for app in listed_apps],
         },
     }
 
@@ -68,5 +68,5 @@ def discovery_families(discovery: Discovery, now: float) -> Iterator[Family]:
     yield gauge(
         "smartgw_event_loop_lag_max_seconds",
         "Maximum event loop lag since the process started.",
-        lag.most,
+        lag.maximum,
     )

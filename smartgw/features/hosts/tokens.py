@@ -59,16 +59,16 @@ class EnrollmentToken:
         """Return a copy of the token with the host enrolled."""
         return replace(self, hosts=(*self.hosts, (host_id, key)))
 
-    def end(self, host_ids: Container[str]) -> "EnrollmentToken":
+    def without_hosts(self, host_ids: Container[str]) -> "EnrollmentToken":
         """Return a copy of the token without these hosts, which frees their uses."""
-        left = tuple(one for one in self.hosts if one[0] not in host_ids)
-        return replace(self, hosts=left, ended=self.ended + len(self.hosts) - len(left))
+        remaining = tuple(entry for entry in self.hosts if entry[0] not in host_ids)
+        return replace(self, hosts=remaining, ended=self.ended + len(self.hosts) - len(remaining))
 
     def matches(self, secret: str) -> bool:
         """Return whether this is the token's secret."""
         return hmac.compare_digest(digest_of(secret), self.digest)
 
-    def is_over(self, wall: float) -> bool:
+    def is_exhausted(self, wall: float) -> bool:
         """Return whether the token is used up or has expired at `wall` (Unix seconds)."""
         return len(self.hosts) >= self.uses or self.expires <= wall
 
@@ -119,7 +119,7 @@ class JoinString:
 
     def encode(self) -> str:
         """Encode the fields as a join string."""
-        members = {
+        fields = {
             "url": self.url,
             "pin": None if self.pin is None else self.pin.text,
             "token": self.token,
@@ -128,17 +128,17 @@ class JoinString:
             "cluster": self.cluster,
         }
         if self.other_pins:
-            members["other_pins"] = tuple(key.text for key in self.other_pins)
-        return _PREFIX + encode64(json.dumps(members, separators=(",", ":")).encode())
+            fields["other_pins"] = tuple(key.text for key in self.other_pins)
+        return _PREFIX + encode64(json.dumps(fields, separators=(",", ":")).encode())
 
 
 def read_join(text: str) -> JoinString:
     """Parse a join string. Raises ValueError with a message that never quotes the input."""
     try:
-        members = parse_object(decode64(text.strip().removeprefix(_PREFIX)))
-        url, pin, token = (members[name] for name in ("url", "pin", "token"))
-        apps, prefix = members["apps"], members["prefix"]
-        cluster = members.get("cluster")
+        fields = parse_object(decode64(text.strip().removeprefix(_PREFIX)))
+        url, pin, token = (fields[name] for name in ("url", "pin", "token"))
+        apps, prefix = fields["apps"], fields["prefix"]
+        cluster = fields.get("cluster")
         if not (isinstance(url, str) and isinstance(token, str) and isinstance(apps, list)):
             raise ValueError
         return JoinString(
@@ -148,7 +148,7 @@ def read_join(text: str) -> JoinString:
             apps=tuple(map(check_app_id, apps)),
             prefix=check_id("prefix", prefix) if prefix else "",
             cluster=check_id("cluster id", cluster) if cluster else "",
-            other_pins=parse_keys(members.get("other_pins", [])),
+            other_pins=parse_keys(fields.get("other_pins", [])),
         )
     except (KeyError, ValueError):
         pass

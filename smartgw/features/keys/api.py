@@ -22,34 +22,34 @@ from smartgw.control.api.models import (
     StoredPage,
     Time,
     request_model,
-    unix_of,
+    parse_unix_time,
 )
-from smartgw.control.api.operations import About, Call, Endpoints, Reply, ResponseSpec, endpoint
+from smartgw.control.api.operations import OperationScope, Call, Endpoints, Reply, ResponseSpec, endpoint
 from smartgw.control.api.resources import (
     UNAVAILABLE,
-    DurableSource,
+    StoreProvider,
     Records,
-    first_rows,
+    top_rows,
 )
-from smartgw.control.api.responses import ApiError, parameter, rfc3339, tenant_named, unknown
+from smartgw.control.api.responses import ApiError, parameter, rfc3339, resolve_tenant, unknown
 from smartgw.features.keys.records import (
     KEY_CODEC,
     KEY_FIELDS,
     KEYS,
     KeyBudget,
     check_key_id,
-    key_key,
+    api_key_record_key,
 )
-from smartgw.proxy.auth.api_keys import ALPHABET, ID_ALPHABET, ApiKey, digest_of, make_text
-from smartgw.state.desired import Desired, Stored
+from smartgw.proxy.auth.api_keys import ALPHABET, ID_ALPHABET, ApiKey, api_key_digest, format_api_key
+from smartgw.state.desired import ConfigState, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
 
 OVERLAP_SECONDS: Final = 86_400
 MAX_OVERLAP: Final = 30 * 86_400
-LISTED_SECONDS: Final = 30 * 86_400.0
+REVOKED_RETENTION_SECONDS: Final = 30 * 86_400.0
 """How long a revoked key stays listed. A later write deletes its record."""
-_AT_ONCE: Final = 20
+_PURGE_BATCH_SIZE: Final = 20
 _SCAN_SECONDS: Final = 600.0
 """The interval between searches for old revoked keys, each of which reads all records."""
 
@@ -104,16 +104,16 @@ class KeyRotationRequest(Model):
     )
 
 
-_CLASH = ResponseSpec(409, "The key is revoked, or was modified concurrently.", Error)
+_CONFLICT_RESPONSE = ResponseSpec(409, "The key is revoked, or was modified concurrently.", Error)
 
 
 class KeysApi(Endpoints, tag="keys"):
     """The API key endpoints. `store` returns the state store, or None if there is none."""
 
-    def __init__(self, durable: DurableSource, audit: Audit) -> None:
-        self._durable = durable
+    def __init__(self, store: StoreProvider, audit: Audit) -> None:
+        self._get_store = store
         self._next_scan = 0.0
-        self._keys = Records(durable, audit, kind=KEYS, name="key", shown=_key_json)
+        self._keys = Records(store, audit, kind=KEYS, name="key", shown=_key_json)
 
     @endpoint(
         "GET",
@@ -121,15 +121,15 @@ class KeysApi(Endpoints, tag="keys"):
         ResponseSpec(200, "A page of keys.", KeyList),
         UNAVAILABLE,
         query=Page,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def list_keys(self, call: Call) -> Reply:
         """List API keys.
 
         Secrets are not included. Revoked keys stay listed for 30 days.
         """
-        oldest = time.time() - LISTED_SECONDS
-        return await self._keys.page(call, "keys", lambda record: not _is_over(record, oldest))
+        cutoff = time.time() - REVOKED_RETENTION_SECONDS
+        return await self._keys.page(call, "keys", lambda record: not _is_purgeable(record, cutoff))
 
     @endpoint(
         "GET",
@@ -137,7 +137,7 @@ class KeysApi(Endpoints, tag="keys"):
         ResponseSpec(200, "The key.", KeyResource),
         UNAVAILABLE,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def read_key(self, call: Call) -> Reply:
         """Get an API key.
@@ -145,16 +145,16 @@ class KeysApi(Endpoints, tag="keys"):
         The secret is not included.
         """
         key_id = _key_id(call)
-        return self._keys.read(call, key_key(key_id), key_id)
+        return self._keys.read(call, api_key_record_key(key_id), key_id)
 
     @endpoint(
         "POST",
         "/api/v3/keys",
         ResponseSpec(201, "The key, including its secret.", CreatedKey),
-        _CLASH,
+        _CONFLICT_RESPONSE,
         UNAVAILABLE,
         body=KeyWrite,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def create_key(self, call: Call) -> Reply:
         """Create an API key.
@@ -163,39 +163,39 @@ class KeysApi(Endpoints, tag="keys"):
         response.
         """
         key_id = "".join(secrets.choice(ID_ALPHABET) for _ in range(12))
-        text = _new_text(key_id)
-        key = _written(ApiKey(key_id, digest_of(text), ()), call)
+        secret = _generate_secret(key_id)
+        key = _apply_request(ApiKey(key_id, api_key_digest(secret), ()), call)
         # Purge first, because old revoked keys count toward the quota until they are deleted.
-        call.need()
-        await self._forget()
+        call.require_right()
+        await self._purge_revoked()
         reply = await self._keys.put(call, key, {"key_id": key_id})
-        return _with_text(reply, text)
+        return _with_secret(reply, secret)
 
     @endpoint(
         "PUT",
         "/api/v3/keys/{key_id}",
         ResponseSpec(200, "The key.", KeyResource),
-        _CLASH,
+        _CONFLICT_RESPONSE,
         UNAVAILABLE,
         body=KeyWrite,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def put_key(self, call: Call) -> Reply:
         """Update an API key.
 
         Replaces all of the key's settings but keeps its secret. This operation is idempotent.
         """
-        return await self._change(call, lambda key: _written(key, call))
+        return await self._change(call, lambda key: _apply_request(key, call))
 
     @endpoint(
         "POST",
         "/api/v3/keys/{key_id}/rotate",
         ResponseSpec(200, "The key, including its new secret.", CreatedKey),
-        _CLASH,
+        _CONFLICT_RESPONSE,
         UNAVAILABLE,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def rotate_key(self, call: Call, body: KeyRotationRequest) -> Reply:
         """Rotate an API key.
@@ -203,22 +203,22 @@ class KeysApi(Endpoints, tag="keys"):
         Issues a new secret. The previous secret stays valid for `overlap` seconds, so that callers
         can switch gradually.
         """
-        text = _new_text(_key_id(call))
+        secret = _generate_secret(_key_id(call))
         until = time.time() + body.overlap
 
-        def rotated(key: ApiKey) -> ApiKey:
-            return replace(key, digest=digest_of(text), before=(key.digest, until))
+        def rotate(key: ApiKey) -> ApiKey:
+            return replace(key, digest=api_key_digest(secret), before=(key.digest, until))
 
-        return _with_text(await self._change(call, rotated), text)
+        return _with_secret(await self._change(call, rotate), secret)
 
     @endpoint(
         "DELETE",
         "/api/v3/keys/{key_id}",
         ResponseSpec(204, "The key was revoked."),
-        _CLASH,
+        _CONFLICT_RESPONSE,
         UNAVAILABLE,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def revoke_key(self, call: Call) -> Reply:
         """Revoke an API key.
@@ -227,92 +227,92 @@ class KeysApi(Endpoints, tag="keys"):
         """
         now = time.time()
 
-        def revoked(record: Record | None) -> Record:
-            key = _found(call, record)
+        def revoke(record: Record | None) -> Record:
+            key = _require_key(call, record)
             return key if key.revoked is not None else replace(key, revoked=now)
 
         key_id = _key_id(call)
-        await self._keys.change(call, key_key(key_id), revoked, {"key_id": key_id}, "revoke")
-        await self._forget()
+        await self._keys.change(call, api_key_record_key(key_id), revoke, {"key_id": key_id}, "revoke")
+        await self._purge_revoked()
         return Reply(None, 204)
 
-    async def _change(self, call: Call, make: Callable[[ApiKey], ApiKey]) -> Reply:
+    async def _change(self, call: Call, update: Callable[[ApiKey], ApiKey]) -> Reply:
         key_id = _key_id(call)
 
-        def changed(record: Record | None) -> Record:
-            key = _found(call, record)
+        def apply_update(record: Record | None) -> Record:
+            key = _require_key(call, record)
             if key.revoked is not None:
                 message = f"key {key_id} is revoked; create a new key"
                 raise ApiError(409, "conflict", message)
-            return make(key)
+            return update(key)
 
-        return await self._keys.change(call, key_key(key_id), changed, {"key_id": key_id})
+        return await self._keys.change(call, api_key_record_key(key_id), apply_update, {"key_id": key_id})
 
-    async def _forget(self) -> None:
+    async def _purge_revoked(self) -> None:
         """Delete a batch of records for keys that were revoked more than 30 days ago."""
-        durable = self._durable()
-        if durable is None or time.monotonic() < self._next_scan:
+        store = self._get_store()
+        if store is None or time.monotonic() < self._next_scan:
             return
         self._next_scan = time.monotonic() + _SCAN_SECONDS
-        oldest = time.time() - LISTED_SECONDS
+        cutoff = time.time() - REVOKED_RETENTION_SECONDS
         prefix = f"{KEYS}."
 
-        def wanted(pair: tuple[str, Any]) -> bool:
+        def should_purge(pair: tuple[str, Any]) -> bool:
             key, stored = pair
             return (
                 key.startswith(prefix)
                 and isinstance(stored, Stored)
-                and _is_over(stored.record, oldest)
+                and _is_purgeable(stored.record, cutoff)
             )
 
-        records = durable.desired.records.items()
-        batch, found, _ = await first_rows(records, itemgetter(0), _AT_ONCE, wanted)
+        records = store.state.records.items()
+        batch, total, _ = await top_rows(records, itemgetter(0), _PURGE_BATCH_SIZE, should_purge)
         for key, stored in batch:
             try:
-                await durable.delete(key, stored.revision)
+                await store.delete(key, stored.revision)
             except (Conflict, StateUnavailable):
                 return
-        if found > len(batch):
+        if total > len(batch):
             self._next_scan = 0.0  # the next write deletes more
 
 
-def _is_over(record: Record, oldest: float) -> bool:
-    return isinstance(record, ApiKey) and record.revoked is not None and record.revoked < oldest
+def _is_purgeable(record: Record, cutoff: float) -> bool:
+    return isinstance(record, ApiKey) and record.revoked is not None and record.revoked < cutoff
 
 
 def _key_id(call: Call) -> str:
     return parameter(check_key_id, call.path["key_id"], "key_id")
 
 
-def _found(call: Call, record: Record | None) -> ApiKey:
+def _require_key(call: Call, record: Record | None) -> ApiKey:
     if not isinstance(record, ApiKey):
         raise unknown("key", _key_id(call))
     return record
 
 
-def _new_text(key_id: str) -> str:
-    return make_text(key_id, "".join(secrets.choice(ALPHABET) for _ in range(32)))
+def _generate_secret(key_id: str) -> str:
+    return format_api_key(key_id, "".join(secrets.choice(ALPHABET) for _ in range(32)))
 
 
-def _with_text(reply: Reply, text: str) -> Reply:
+def _with_secret(reply: Reply, secret: str) -> Reply:
     return replace(
         reply,
-        body={**reply.body, "key": text},
-        fields={**reply.fields, "Cache-Control": "no-store"},
+        body={**reply.body, "key": secret},
+        headers={**reply.headers, "Cache-Control": "no-store"},
     )
 
 
-def _written(key: ApiKey, call: Call) -> ApiKey:
-    wanted: KeyWrite = call.body
-    named = wanted.tenant if "tenant" in wanted.model_fields_set else None
+def _apply_request(key: ApiKey, call: Call) -> ApiKey:
+    request: KeyWrite = call.body
+    requested_tenant = request.tenant if "tenant" in request.model_fields_set else None
     converted = {
-        "expires": None if wanted.expires is None else unix_of(wanted.expires),
-        "tenant": tenant_named(call.service.rights, named) or DEFAULT_TENANT,
+        "expires": None if request.expires is None else parse_unix_time(request.expires),
+        "tenant": resolve_tenant(call.service.rights, requested_tenant) or DEFAULT_TENANT,
     }
-    return KEY_CODEC.load(KEY_CODEC.dump(key) | wanted.model_dump() | converted)
+    return KEY_CODEC.load(KEY_CODEC.dump(key) | request.model_dump() | converted)
 
 
-def _key_json(desired: Desired, key: ApiKey) -> dict[str, Any]:
+def _key_json(state: ConfigState, key: ApiKey) -> dict[str, Any]:
     budget = key.budget
     return {
         "id": key.key_id,

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable
 
-from smartgw.control.api.operations import Bound
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.keys.api import KeysApi
 from smartgw.features.keys.records import KEYS, KINDS
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.worker import topics
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 
 
 class KeysFeature(Feature):
@@ -25,9 +25,9 @@ class KeysFeature(Feature):
     )
     kinds = KINDS
 
-    def routes(self) -> Iterable[Bound]:
-        return KeysApi(lambda: self.context.durable, self.context.audit).bounds
+    def routes(self) -> Iterable[BoundOperation]:
+        return KeysApi(lambda: self.context.store, self.context.audit).bounds
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if keys := {key.partition(".")[2]: state.get(key, ApiKey) for key in changed.of(KEYS)}:
             self.context.data_plane.publish(topics.API_KEYS, keys)

@@ -5,11 +5,11 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from smartgw.base.codec import Codec, UnixSeconds, as_tuple, sorted_pairs, stored_as
-from smartgw.control.api.models import Id, Model, Writable, judged
+from smartgw.control.api.models import Id, Model, Writable, checked_by
 from smartgw.features.apps.records import Labels
-from smartgw.features.apps.terms import BudgetForm, Units, write_budget
+from smartgw.features.apps.terms import BudgetSpec, Units, write_budget
 from smartgw.features.hosts.records import AppPatterns, Digest, OptionalExpiry
-from smartgw.proxy.auth.api_keys import ID_ALPHABET, MAX_SCOPE, ApiKey, read_scope
+from smartgw.proxy.auth.api_keys import ID_ALPHABET, MAX_SCOPE_LENGTH, ApiKey, parse_scope
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.state.kinds import Kind
 
@@ -21,7 +21,7 @@ MAX_GROUPS: Final = 100
 _ID_LENGTH: Final = 12
 
 
-def key_key(key_id: str) -> str:
+def api_key_record_key(key_id: str) -> str:
     """Return the shared state key for an API key's record."""
     return f"{KEYS}.{key_id}"
 
@@ -49,15 +49,15 @@ class _PreviousDigest(Model):
 
 _Patterns = Annotated[AppPatterns, Field(max_length=MAX_APPS)]
 _Scopes = Annotated[
-    list[Annotated[str, Field(max_length=MAX_SCOPE), judged(read_scope)]],
+    list[Annotated[str, Field(max_length=MAX_SCOPE_LENGTH), checked_by(parse_scope)]],
     Field(max_length=MAX_SCOPES),
 ]
 _Budget = Annotated[
     UnitBudgets,
     stored_as(
-        BudgetForm,
+        BudgetSpec,
         load=lambda form: UnitBudgets(**dict(form)),
-        dump=lambda budget: BudgetForm.model_construct(**write_budget(budget)),
+        dump=lambda budget: BudgetSpec.model_construct(**write_budget(budget)),
     ),
 ]
 _Previous = Annotated[
@@ -69,7 +69,7 @@ _Previous = Annotated[
     ),
 ]
 KEY_FIELDS: Final = {
-    "key_id": Annotated[str, judged(check_key_id)],
+    "key_id": Annotated[str, checked_by(check_key_id)],
     "digest": Digest,
     "apps": Annotated[
         tuple[str, ...],
@@ -133,7 +133,7 @@ KINDS: Final = (
     Kind(
         prefix=KEYS,
         model=ApiKey,
-        key=lambda key: key_key(key.key_id),
+        key=lambda key: api_key_record_key(key.key_id),
         read=KEY_CODEC.load,
         write=KEY_CODEC.dump,
         describe="API key {}".format,

@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, create_model
 
 from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Call,
     Endpoints,
     Reply,
@@ -19,7 +19,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.responses import ApiError
-from smartgw.features.metering.service import KEPT_DAYS, UsageLedger, UsageUnavailable, today
+from smartgw.features.metering.service import USAGE_RETENTION_DAYS, UsageLedger, UsageUnavailable, today
 from smartgw.features.metering.usage import (
     UsageKey,
     UsageReport,
@@ -33,13 +33,13 @@ DEFAULT_DAYS: Final = 7
 MAX_ROWS: Final = 10_000
 MAX_CSV_ROWS: Final = 100_000
 CSV: Final = "text/csv; charset=utf-8"
-_ROWS_AT_ONCE: Final = 500
-_DAYS_AT_ONCE: Final = 8
+_ROWS_PER_BATCH: Final = 500
+_DAYS_PER_BATCH: Final = 8
 
 T = TypeVar("T")
 
 
-def _day(value: str) -> str:
+def _validate_day(value: str) -> str:
     if value:
         try:
             if date.fromisoformat(value).isoformat() == value:
@@ -50,12 +50,12 @@ def _day(value: str) -> str:
     return value
 
 
-def _group_by(value: str) -> str:
+def _validate_group_by(value: str) -> str:
     read_group_by(value)
     return value
 
 
-Day = Annotated[str, AfterValidator(_day)]
+Day = Annotated[str, AfterValidator(_validate_day)]
 # `from` is a Python keyword, so the model is built with `create_model`.
 _FILTERS: Final[dict[str, Any]] = {
     "app": (str, Field("", max_length=256, description="Only this app.", examples=["chat"])),
@@ -71,7 +71,7 @@ _FILTERS: Final[dict[str, Any]] = {
     ),
     "to": (Day, Field("", description="The last day (UTC). Defaults to today.", examples=[""])),
     "group_by": (
-        Annotated[str, AfterValidator(_group_by)],
+        Annotated[str, AfterValidator(_validate_group_by)],
         Field(
             "",
             max_length=100,
@@ -155,7 +155,7 @@ class UsageApi(Endpoints, tag="apps"):
     def __init__(self, ledger: Callable[[], UsageLedger]) -> None:
         self._ledger = ledger
         # Each report reads the documents of all tenants, so tenants get one report at a time.
-        self._tenants_turn = asyncio.Lock()
+        self._tenant_report_lock = asyncio.Lock()
 
     @endpoint(
         "GET",
@@ -163,31 +163,31 @@ class UsageApi(Endpoints, tag="apps"):
         ResponseSpec(200, "The usage.", UsagePage),
         ResponseSpec(503, "The shared state is temporarily unavailable.", Error),
         description="Covers all clusters, for apps that identify callers or have budgets. It is a "
-        f"few seconds behind, and kept for {KEPT_DAYS} days. A tenant's token sees "
+        f"few seconds behind, and kept for {USAGE_RETENTION_DAYS} days. A tenant's token sees "
         "only that tenant's usage.",
         query=UsageOf,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def usage(self, call: Call) -> Reply | web.Response:
         """Get usage by day, app, caller and model."""
-        call.need()
+        call.require_right()
         query: Any = call.query
         last = date.fromisoformat(query.to) if query.to else today()
-        named = getattr(query, "from")
+        from_day = getattr(query, "from")
         earliest = max(1, last.toordinal() - DEFAULT_DAYS + 1)
-        first = date.fromisoformat(named) if named else date.fromordinal(earliest)
-        if not 0 <= (last - first).days < KEPT_DAYS:
+        first = date.fromisoformat(from_day) if from_day else date.fromordinal(earliest)
+        if not 0 <= (last - first).days < USAGE_RETENTION_DAYS:
             message = (
-                f"from: must not be after `to`, and the range must not exceed {KEPT_DAYS} days"
+                f"from: must not be after `to`, and the range must not exceed {USAGE_RETENTION_DAYS} days"
             )
             raise ApiError(400, "bad_parameter", message, parameter="from")
         as_csv = query.format == "csv"
         report = UsageReport(read_group_by(query.group_by), MAX_CSV_ROWS if as_csv else MAX_ROWS)
-        async with contextlib.nullcontext() if call.tenants is None else self._tenants_turn:
+        async with contextlib.nullcontext() if call.tenants is None else self._tenant_report_lock:
             await self._fill(report, call, first, last)
         if as_csv:
             return await _csv_response(report, f"usage-{first}-{last}.csv")
-        rows = [json_row(row) async for row in _paced(report.rows())]
+        rows = [json_row(row) async for row in _iterate_cooperatively(report.rows())]
         total = json_row(amounts(report.total))
         return Reply({"usage": rows, "total": total, "complete": report.complete})
 
@@ -196,9 +196,9 @@ class UsageApi(Endpoints, tag="apps"):
         query = call.query
         rights = call.service.rights
 
-        def wanted(key: UsageKey) -> bool:
+        def include(key: UsageKey) -> bool:
             return (
-                rights.sees(key.tenant or None)
+                rights.can_access(key.tenant or None)
                 and query.tenant in ("", key.tenant)
                 and query.app in ("", key.app_id)
                 and query.caller in ("", key.caller)
@@ -206,17 +206,17 @@ class UsageApi(Endpoints, tag="apps"):
             )
 
         span = (last - first).days
-        for offset in range(0, span + 1, _DAYS_AT_ONCE):
+        for offset in range(0, span + 1, _DAYS_PER_BATCH):
             start = first + timedelta(offset)
-            end = first + timedelta(min(span, offset + _DAYS_AT_ONCE - 1))
+            end = first + timedelta(min(span, offset + _DAYS_PER_BATCH - 1))
             try:
-                days = await self._ledger().read(start, end, wanted)
+                days = await self._ledger().read(start, end, include)
             except UsageUnavailable as error:
                 message = f"usage is temporarily unavailable ({error}); try again"
                 retry = {"Retry-After": "1"}
-                raise ApiError(503, "state_unavailable", message, fields=retry) from None
+                raise ApiError(503, "state_unavailable", message, headers=retry) from None
             for day, rows in days.items():
-                async for key, sums in _paced(rows.items()):
+                async for key, sums in _iterate_cooperatively(rows.items()):
                     report.add(day, key, sums)
 
 
@@ -228,16 +228,16 @@ async def _csv_response(report: UsageReport, filename: str) -> web.Response:
             "choose fewer days, add a filter or group by fewer fields"
         )
         raise ApiError(400, "bad_parameter", message, parameter="format")
-    lines = [csv_line(row.values()) async for row in _paced(report.rows())]
+    lines = [csv_line(row.values()) async for row in _iterate_cooperatively(report.rows())]
     return web.Response(
         body="".join((csv_line(report.columns), *lines)).encode(),
         headers={"Content-Type": CSV, "Content-Disposition": f'attachment; filename="{filename}"'},
     )
 
 
-async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
+async def _iterate_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over the items, yielding to the event loop after each batch."""
     for number, item in enumerate(items, 1):
         yield item
-        if number % _ROWS_AT_ONCE == 0:
+        if number % _ROWS_PER_BATCH == 0:
             await asyncio.sleep(0)

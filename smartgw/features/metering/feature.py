@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable, Sequence
 
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
-from smartgw.control.api.operations import Bound
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.apps.feature import AppsFeature
@@ -21,11 +21,11 @@ class MeteringFeature(Feature):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.ledger = UsageLedger(context.settings, context.heartbeat.bus)
+        self.ledger = UsageLedger(context.settings, context.heartbeat.nats)
         context.monitor.on_traffic.append(self._record)
         context.nats.buckets.append(BucketKind.USAGE.bucket(context.settings.state.bucket))
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return UsageApi(lambda: self.ledger).bounds
 
     def started(self) -> None:
@@ -35,7 +35,7 @@ class MeteringFeature(Feature):
         await self.context.monitor.flush()
         await self.ledger.stop()
 
-    async def check(self, now: float) -> Sequence[PartFault]:
+    async def check(self, now: float) -> Sequence[Finding]:
         return list(self.ledger.faults())
 
     def _record(self, traffic: TrafficCounts) -> None:

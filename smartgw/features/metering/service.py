@@ -13,25 +13,25 @@ from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.base.telemetry.traffic_counts import CallKey
 from smartgw.features.metering.usage import UsageBook, UsageKey, UsageSums, read_document
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import BusRequests, KeyValue
+from smartgw.state.keyvalue import NatsRequester, KeyValue
 from smartgw.state.watcher import bucket_lost
-from smartgw_hosts.bus.client import Bus, BusAway
-from smartgw_hosts.tasks import end
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
+from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
-KEPT_DAYS: Final = BucketKind.USAGE.max_age // 86_400
-WRITE_SECONDS: Final = 10.0
+USAGE_RETENTION_DAYS: Final = BucketKind.USAGE.max_age // 86_400
+WRITE_INTERVAL: Final = 10.0
 """Interval between writes, and therefore the most usage that a crash can lose."""
-_AT_ONCE: Final = 32
+_MAX_CONCURRENT_READS: Final = 32
 _log = logging.getLogger(__name__)
 
 
@@ -46,22 +46,22 @@ class UsageLedger:
     it started, for at most `MAX_DAYS` days.
     """
 
-    def __init__(self, settings: "Settings", bus: Bus | None) -> None:
+    def __init__(self, settings: "Settings", bus: NatsClient | None) -> None:
         self._book = UsageBook()
         self._bus = bus
         self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
         self._replicas: int = settings.state.replicas
-        self._own = f"{settings.cluster}.{settings.gateway}.{int(time.time())}"
+        self._writer_id = f"{settings.cluster}.{settings.gateway}.{int(time.time())}"
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}.u"
         self._kv = (
             None
             if bus is None
-            else KeyValue(BusRequests(bus, inbox), self._bucket, BucketKind.USAGE)
+            else KeyValue(NatsRequester(bus, inbox), self._bucket, BucketKind.USAGE)
         )
-        self._there = False
-        self._seen: Bucket | None = None
+        self._bucket_exists = False
+        self._last_bucket: Bucket | None = None
         self._lost = False
-        self._asking = asyncio.Semaphore(_AT_ONCE)
+        self._read_slots = asyncio.Semaphore(_MAX_CONCURRENT_READS)
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -71,7 +71,7 @@ class UsageLedger:
     async def stop(self) -> None:
         """Flush the remaining usage. Call this before the NATS client stops."""
         if self._task is not None:
-            await end(self._task)
+            await cancel_and_wait(self._task)
             await self._write()
 
     def add(
@@ -80,14 +80,14 @@ class UsageLedger:
         """Add the counts since the last call. `tenants` maps app ids to their tenants."""
         self._book.add(today().isoformat(), calls, tenants)
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield a fault if the bucket was lost and has not been restored."""
         if self._lost:
-            why = f"the bucket {self._bucket} was lost and has been recreated"
-            yield bucket_lost(self._bucket, why, "Usage reports lack the usage before the loss.")
+            reason = f"the bucket {self._bucket} was lost and has been recreated"
+            yield bucket_lost(self._bucket, reason, "Usage reports lack the usage before the loss.")
 
     async def read(
-        self, first: date, last: date, wanted: Callable[[UsageKey], bool] = lambda _: True
+        self, first: date, last: date, include: Callable[[UsageKey], bool] = lambda _: True
     ) -> Mapping[str, Mapping[UsageKey, UsageSums]]:
         """Return the usage of all gateways by day, filtered by `include`.
         Raises UsageUnavailable.
@@ -95,26 +95,26 @@ class UsageLedger:
         days = [first + timedelta(number) for number in range((last - first).days + 1)]
         names = [day.isoformat() for day in days]
         try:
-            found = await asyncio.gather(*(self._read_day(name, wanted) for name in names))
-        except (BusAway, JetStreamError, ValueError) as error:
+            found = await asyncio.gather(*(self._read_day(name, include) for name in names))
+        except (NatsUnavailable, JetStreamError, ValueError) as error:
             raise UsageUnavailable(str(error)) from None
         return dict(zip(names, found, strict=True))
 
     async def _read_day(
-        self, day: str, wanted: Callable[[UsageKey], bool]
+        self, day: str, include: Callable[[UsageKey], bool]
     ) -> Mapping[UsageKey, UsageSums]:
-        held = self._book.rows(day)
-        total = {row: replace(sums) for row, sums in held.items() if wanted(row)}
-        in_memory = bool(held)
+        local_rows = self._book.rows(day)
+        total = {row: replace(sums) for row, sums in local_rows.items() if include(row)}
+        in_memory = bool(local_rows)
         if self._kv is not None:
-            own = f"{day}.{self._own}."
-            async with self._asking:
+            own_prefix = f"{day}.{self._writer_id}."
+            async with self._read_slots:
                 keys = await self._kv.keys(f"{day}.>") or []
             # This process's stored records are older than its in-memory totals, so skip them.
-            keys = [key for key in keys if not (in_memory and key.startswith(own))]
+            keys = [key for key in keys if not (in_memory and key.startswith(own_prefix))]
             for entry in await asyncio.gather(*(self._get(self._kv, key) for key in keys)):
                 for row, numbers in read_document(entry.value) if entry and entry.value else ():
-                    if wanted(row):
+                    if include(row):
                         total.setdefault(row, UsageSums()).add(numbers)
                 await asyncio.sleep(0)
         return total
@@ -124,11 +124,11 @@ class UsageLedger:
     async def _run(self) -> None:
         if self._bus is not None:
             await self._bus.wait_connected()
-            with contextlib.suppress(BusAway, JetStreamError):
+            with contextlib.suppress(NatsUnavailable, JetStreamError):
                 await self._check_for_loss()
         while True:
-            await asyncio.sleep(WRITE_SECONDS)
-            with contextlib.suppress(BusAway, JetStreamError):
+            await asyncio.sleep(WRITE_INTERVAL)
+            with contextlib.suppress(NatsUnavailable, JetStreamError):
                 await self._check_for_loss()
             await self._write()
             self._book.forget(today().isoformat())
@@ -141,22 +141,22 @@ class UsageLedger:
         """
         if self._kv is None:
             return
-        seen = self._seen
+        last_bucket = self._last_bucket
         bucket = await self._kv.find()
         if bucket is None:
-            if seen is None:
+            if last_bucket is None:
                 return
-            self._replicas = max(self._replicas, seen.replicas)
+            self._replicas = max(self._replicas, last_bucket.replicas)
             bucket = await self._kv.create(self._replicas) or await self._kv.info()
-        if seen is not None and bucket.identity != seen.identity:
-            if bucket.revision < seen.revision:
+        if last_bucket is not None and bucket.identity != last_bucket.identity:
+            if bucket.revision < last_bucket.revision:
                 # This has no effect after a restore, which leaves a delete marker under the key.
-                headers = jetstream.put_headers(of_key=0)
+                headers = jetstream.put_headers(key_revision=0)
                 with contextlib.suppress(JetStreamError):
                     await self._kv.put(LOST_KEY, b"{}", headers)
             if self._book.rows(day := today().isoformat()):
                 self._book.changed.add(day)
-        self._seen = bucket
+        self._last_bucket = bucket
         self._lost = await self._kv.get(LOST_KEY) is not None
 
     async def _write(self) -> None:
@@ -167,16 +167,16 @@ class UsageLedger:
             self._book.changed.discard(day)
             written = False
             try:
-                if not self._there:
+                if not self._bucket_exists:
                     await self._kv.create(self._replicas)
-                    self._there = True
+                    self._bucket_exists = True
                 for number, document in enumerate(self._book.documents(day)):
-                    await self._kv.put(f"{day}.{self._own}.{number}", document)
-                if self._seen is None or not self._seen.revision:
+                    await self._kv.put(f"{day}.{self._writer_id}.{number}", document)
+                if self._last_bucket is None or not self._last_bucket.revision:
                     await self._check_for_loss()  # remember the bucket now that it holds data
                 written = True
-            except (BusAway, JetStreamError) as error:
-                self._there = False
+            except (NatsUnavailable, JetStreamError) as error:
+                self._bucket_exists = False
                 _log.info("could not store the usage for %s, will retry: %s", day, error)
                 return
             finally:
@@ -184,7 +184,7 @@ class UsageLedger:
                     self._book.changed.add(day)
 
     async def _get(self, kv: KeyValue, key: str) -> KeyValueEntry | None:
-        async with self._asking:
+        async with self._read_slots:
             return await kv.get(key)
 
 

@@ -18,7 +18,7 @@ _GUARANTEED_ROWS: Final = 1_000
 """Rows guaranteed to each tenant, regardless of how many the other tenants use."""
 MAX_DAYS: Final = 31
 """Maximum days kept in memory when they cannot be stored. The oldest is dropped first."""
-MAX_DOCUMENT: Final = 50_000
+MAX_DOCUMENT_BYTES: Final = 50_000
 """Maximum document size in bytes, which leaves room within a 64 KiB NATS message."""
 _BASIC_NUMBERS: Final = 6
 """The number of counters in each entry of `rows`. Newer counters are stored in `details`."""
@@ -69,7 +69,7 @@ class UsageSums:
         return [getattr(self, name) for name in NUMBERS]
 
 
-NUMBERS: Final = tuple(each.name for each in fields(UsageSums))
+NUMBERS: Final = tuple(field.name for field in fields(UsageSums))
 
 
 class _Day:
@@ -155,7 +155,7 @@ class UsageBook:
             numbers = sums.numbers
             row = _compact([key.app_id, key.caller, *numbers[:_BASIC_NUMBERS]])
             detail = _compact([key.model, key.tenant, *numbers[_BASIC_NUMBERS:]])
-            if size + len(row) + len(detail) > MAX_DOCUMENT:
+            if size + len(row) + len(detail) > MAX_DOCUMENT_BYTES:
                 documents.append(_document(rows, details))
                 rows = []
                 details = []
@@ -182,11 +182,11 @@ def _document(rows: Iterable[str], details: Iterable[str]) -> bytes:
 
 def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
     """Yield the rows of a usage document. Raises ValueError if its format is unsupported."""
-    members = parse_object(document)
-    rows = members.get("rows")
-    if members.get("v") != 1 or not isinstance(rows, list):
+    data = parse_object(document)
+    rows = data.get("rows")
+    if data.get("v") != 1 or not isinstance(rows, list):
         raise ValueError("unsupported usage document version")
-    details = members.get("details", [["", "", 0, 0]] * len(rows))
+    details = data.get("details", [["", "", 0, 0]] * len(rows))
     if not isinstance(details, list) or len(details) != len(rows):
         raise ValueError("details must be a list with one entry per row")
     for row, detail in zip(rows, details, strict=True):

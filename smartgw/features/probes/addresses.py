@@ -15,7 +15,7 @@ def resolver_error(error: OSError) -> str:
     return "" if error.errno in _NO_RECORD else f"the system's resolver: {error.strerror or error}"
 
 
-async def addresses_of(
+async def resolve_addresses(
     hostname: str, resolvers: Sequence[tuple[str, int]], system: CachingResolver
 ) -> tuple[Sequence[str], str]:
     """Return the addresses of a hostname, and the resolver's error or "".
@@ -30,12 +30,12 @@ async def addresses_of(
         except OSError as error:
             return (), resolver_error(error)
     # Imported lazily, because dnspython uses memory that most gateways do not need.
-    from smartgw_dns.authority import Authority
+    from smartgw_dns.authority import NameServerClient
     from smartgw_dns.zones.catalog import Catalog
 
     # Use an empty catalog, because a probe must see what clients see, not our own zones.
-    authority = Authority(Catalog, resolvers, lambda _: None)
-    answers = await asyncio.gather(*(authority.resolve(hostname, kind) for kind in ("A", "AAAA")))
-    found = [address for answer in answers for address in answer.addresses]
+    resolver = NameServerClient(Catalog, resolvers, lambda _: None)
+    answers = await asyncio.gather(*(resolver.resolve(hostname, kind) for kind in ("A", "AAAA")))
+    addresses = [address for answer in answers for address in answer.addresses]
     errors = [answer.rcode for answer in answers if answer.rcode not in ("NOERROR", "NXDOMAIN")]
-    return found, f"domains.resolvers: {errors[0]}" if errors and not found else ""
+    return addresses, f"domains.resolvers: {errors[0]}" if errors and not addresses else ""

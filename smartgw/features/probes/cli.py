@@ -9,12 +9,12 @@ from typing import Any, Final
 from urllib.parse import SplitResult, urlsplit
 
 from smartgw.cli import progress
-from smartgw.cli.client import GATEWAY, WHERE, connect, segment
-from smartgw.cli.output import beside, listing, print_result
-from smartgw.cli.parser import Command, argument, checked
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, connect, segment
+from smartgw.cli.output import with_label, listing, print_result
+from smartgw.cli.parser import Command, argument, argument_type
 from smartgw.features.probes.addresses import resolver_error
-from smartgw.features.probes.client import MAX_ADDRESSES, look
-from smartgw.features.probes.findings import ProbeTicket, result_of
+from smartgw.features.probes.client import MAX_ADDRESSES, probe_address
+from smartgw.features.probes.findings import ProbeTicket, probe_result
 from smartgw_hosts.resolver import system_lookup
 
 EXAMPLES = f"""\
@@ -26,7 +26,7 @@ gateway's listener; pass a URL to override them.
 Without a hostname, the command lists the results of the gateway's automatic probes of recently
 changed hostnames.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw probe shop.example.com
   smartgw probe https://shop.example.com --address 203.0.113.7
@@ -34,25 +34,25 @@ examples:
 """
 _PATH: Final = "/api/v3/probes"
 _PORTS: Final = {"https": 443, "http": 80}
-_PASSING: Final = frozenset(("old_generation", "unknown_gateway"))
-_SPREAD_SECONDS: Final = 2.0
+_TRANSIENT_FINDINGS: Final = frozenset(("old_generation", "unknown_gateway"))
+_PROPAGATION_SECONDS: Final = 2.0
 """Seconds for a change or nonce to reach all gateways. Until then, findings may be transient."""
 
 
-def _place(text: str) -> SplitResult:
-    place = urlsplit(text if "://" in text else f"//{text}")
-    if not place.hostname or place.scheme not in ("", *_PORTS) or place.port == 0:
+def _parse_target(text: str) -> SplitResult:
+    target = urlsplit(text if "://" in text else f"//{text}")
+    if not target.hostname or target.scheme not in ("", *_PORTS) or target.port == 0:
         raise ValueError("must be a hostname, or a URL such as https://shop.example.com:8443")
-    return place
+    return target
 
 
 def run(args: argparse.Namespace) -> int:
     api, place = connect(args), args.place
     if place is None:
-        found = api.get(_PATH)
-        return print_result(args, found, _table(found["probes"]))
-    told = api.get(f"{_PATH}/{segment(place.hostname)}/ticket")
-    ticket = ProbeTicket(*(told[one.name] for one in fields(ProbeTicket)))
+        response = api.get(_PATH)
+        return print_result(args, response, _table(response["probes"]))
+    ticket_data = api.get(f"{_PATH}/{segment(place.hostname)}/ticket")
+    ticket = ProbeTicket(*(ticket_data[item.name] for item in fields(ProbeTicket)))
     if place.scheme:
         ticket = replace(ticket, https=place.scheme == "https", port=_PORTS[place.scheme])
     ticket = replace(ticket, port=place.port or ticket.port)
@@ -66,11 +66,11 @@ async def _probe(ticket: ProbeTicket, addresses: Sequence[str] | None) -> dict[s
         try:
             addresses = system_lookup(ticket.hostname)[:MAX_ADDRESSES]
         except OSError as error:
-            return result_of(ticket, (), resolver_error(error))
-    for pause in (0, _SPREAD_SECONDS):
+            return probe_result(ticket, (), resolver_error(error))
+    for pause in (0, _PROPAGATION_SECONDS):
         await asyncio.sleep(pause)
-        result = result_of(ticket, await asyncio.gather(*(look(ticket, ip) for ip in addresses)))
-        if _PASSING.isdisjoint(one["finding"] for one in result["findings"]):
+        result = probe_result(ticket, await asyncio.gather(*(probe_address(ticket, ip) for ip in addresses)))
+        if _TRANSIENT_FINDINGS.isdisjoint(item["finding"] for item in result["findings"]):
             break
     return result
 
@@ -80,21 +80,21 @@ def _lines(ticket: ProbeTicket, result: Mapping[str, Any]) -> Iterator[str]:
     yield f"{scheme}://{ticket.hostname}:{ticket.port}: {result['state']}"
     rows = [
         (
-            one["address"],
-            (one["certificate"] or "-")[:16],
-            one["gateway"] or "-",
-            "-" if one["generation"] is None else str(one["generation"]),
+            item["address"],
+            (item["certificate"] or "-")[:16],
+            item["gateway"] or "-",
+            "-" if item["generation"] is None else str(item["generation"]),
         )
-        for one in result["observed"]
+        for item in result["observed"]
     ]
     if rows:
         yield ""
         yield from listing(("ADDRESS", "CERTIFICATE", "GATEWAY", "GENERATION"), rows, "")
-    for one in result["findings"]:
+    for item in result["findings"]:
         yield ""
-        yield " at ".join(filter(None, (one["finding"], one["address"])))
-        yield from beside("  expected  ", one["expected"])
-        yield from beside("  seen      ", one["observed"])
+        yield " at ".join(filter(None, (item["finding"], item["address"])))
+        yield from with_label("  expected  ", item["expected"])
+        yield from with_label("  seen      ", item["observed"])
 
 
 def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -102,34 +102,34 @@ def _table(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         (
             result["hostname"],
             result["state"],
-            "; ".join(f"{one['finding']}: {one['observed']}" for one in result["findings"][:3])
+            "; ".join(f"{item['finding']}: {item['observed']}" for item in result["findings"][:3])
             or ("-" if result["expected"] else "not probed yet"),
         )
         for result in results
     ]
-    nothing = (
+    empty_message = (
         "No hostname has changed since this gateway started. To probe one, run: smartgw probe "
         "HOSTNAME"
     )
-    return listing(("HOSTNAME", "STATE", "SEEN"), rows, nothing)
+    return listing(("HOSTNAME", "STATE", "SEEN"), rows, empty_message)
 
 
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
         argument(
             "place",
             metavar="HOSTNAME",
             nargs="?",
-            type=checked(_place),
+            type=argument_type(_parse_target),
             help="hostname or URL to probe",
         ),
         argument(
             "--address",
             metavar="IP",
             action="append",
-            type=checked(lambda text: str(ip_address(text))),
+            type=argument_type(lambda text: str(ip_address(text))),
             help="probe this address instead of those in DNS (repeatable)",
         ),
     ),

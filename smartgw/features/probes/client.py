@@ -11,24 +11,24 @@ from dataclasses import replace
 from typing import Final, cast
 
 from smartgw.features.probes.data.nonce import PATH
-from smartgw.features.probes.findings import ProbeTicket, Sighting, fingerprint
+from smartgw.features.probes.findings import ProbeTicket, ProbeObservation, fingerprint
 from smartgw_hosts.protocol.strict_json import parse_object
 
-SECONDS: Final = 5.0
+PROBE_TIMEOUT: Final = 5.0
 MAX_ADDRESSES: Final = 16
 _MAX_BYTES: Final = 16_384
-_OF_OTHERS: Final = ("Server", "Via", "X-Cache", "X-Served-By", "CF-Ray")
+_PROXY_HEADERS: Final = ("Server", "Via", "X-Cache", "X-Served-By", "CF-Ray")
 """Response headers that reveal a proxy, because a gateway never sets them on a probe response."""
 
 
-class _Received(io.BytesIO):
+class _BufferSocket(io.BytesIO):
     """Presents received bytes as a socket that `http.client` can read."""
 
-    def makefile(self, mode: str) -> "_Received":
+    def makefile(self, mode: str) -> "_BufferSocket":
         return self
 
 
-async def look(ticket: ProbeTicket, address: str) -> Sighting:
+async def probe_address(ticket: ProbeTicket, address: str) -> ProbeObservation:
     """Probe one IP address within `PROBE_TIMEOUT`, without following redirects."""
     tls = None
     if ticket.https:
@@ -36,17 +36,17 @@ async def look(ticket: ProbeTicket, address: str) -> Sighting:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname = False
         tls.verify_mode = ssl.CERT_NONE
-    seen, data = Sighting(address), b""
+    observation, data = ProbeObservation(address), b""
     request = f"GET {PATH}{ticket.nonce} HTTP/1.1\r\nHost: {ticket.hostname}\r\n"
     try:
-        async with asyncio.timeout(SECONDS):
+        async with asyncio.timeout(PROBE_TIMEOUT):
             reader, writer = await asyncio.open_connection(
                 address, ticket.port, ssl=tls, server_hostname=ticket.hostname if tls else None
             )
             try:
                 if tls is not None:
                     der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-                    seen = replace(seen, certificate=fingerprint(der))
+                    observation = replace(observation, certificate=fingerprint(der))
                 writer.write(
                     f"{request}User-Agent: smartgw-probe\r\nConnection: close\r\n\r\n".encode()
                 )
@@ -56,33 +56,33 @@ async def look(ticket: ProbeTicket, address: str) -> Sighting:
                 writer.transport.abort()
     except OSError as error:
         if not data:
-            return replace(seen, fault=_why(error))
-    return _read(seen, data, ticket.nonce)
+            return replace(observation, fault=_describe_error(error))
+    return _parse_response(observation, data, ticket.nonce)
 
 
-def _why(error: OSError) -> str:
+def _describe_error(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
         return f"TLS handshake failed ({error.reason})"
     if isinstance(error, TimeoutError):
-        return f"no answer within {SECONDS:g} s"
+        return f"no answer within {PROBE_TIMEOUT:g} s"
     return os.strerror(error.errno).lower() if error.errno else "the connection was closed"
 
 
-def _read(seen: Sighting, data: bytes, nonce: str) -> Sighting:
-    response = http.client.HTTPResponse(cast("socket.socket", _Received(data)))
+def _parse_response(observation: ProbeObservation, data: bytes, nonce: str) -> ProbeObservation:
+    response = http.client.HTTPResponse(cast("socket.socket", _BufferSocket(data)))
     try:
         response.begin()
     except (http.client.HTTPException, ValueError):
-        return replace(seen, fault="the response is not valid HTTP")
-    fields = response.headers
-    between = tuple(f"{name}: {fields[name]!s:.60}" for name in _OF_OTHERS if name in fields)
-    ours = str(fields.get("Proxy-Status", "")).startswith("smartgw")
-    seen = replace(seen, status=response.status, between=between, refused=ours)
+        return replace(observation, fault="the response is not valid HTTP")
+    headers = response.headers
+    proxy_headers = tuple(f"{name}: {headers[name]!s:.60}" for name in _PROXY_HEADERS if name in headers)
+    from_gateway = str(headers.get("Proxy-Status", "")).startswith("smartgw")
+    observation = replace(observation, status=response.status, between=proxy_headers, refused=from_gateway)
     with contextlib.suppress(http.client.HTTPException, ValueError):
-        told = parse_object(response.read(_MAX_BYTES))
-        gateway, generation, added = map(told.get, ("gateway", "generation", "added"))
-        if told.get("nonce") == nonce and isinstance(gateway, str) and isinstance(generation, int):
-            between += (f"added request headers: {added!s:.200}",) if added else ()
-            seen = replace(seen, gateway=gateway[:200], generation=generation, between=between)
-            return replace(seen, served=bool(told.get("served")), trusted=bool(told.get("trusted")))
-    return seen
+        body = parse_object(response.read(_MAX_BYTES))
+        gateway, generation, added = map(body.get, ("gateway", "generation", "added"))
+        if body.get("nonce") == nonce and isinstance(gateway, str) and isinstance(generation, int):
+            proxy_headers += (f"added request headers: {added!s:.200}",) if added else ()
+            observation = replace(observation, gateway=gateway[:200], generation=generation, between=proxy_headers)
+            return replace(observation, served=bool(body.get("served")), trusted=bool(body.get("trusted")))
+    return observation

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable, Iterable
 
-from smartgw.control.api.operations import Bound
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.feature import Feature
 from smartgw.features.probes.api import ProbesApi
 from smartgw.features.probes.service import Probes
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 
 
 class ProbesFeature(Feature):
@@ -22,15 +22,15 @@ class ProbesFeature(Feature):
     feature.
     """
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return ProbesApi(lambda: self.service).bounds
 
     async def load(self) -> None:
         self.service = Probes(self.context, self.context.data_plane, self.https_port)
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if self.service is not None:
-            self.service.follow(state, changed)
+            self.service.apply(state, changed)
 
     async def stop(self) -> None:
         if self.service is not None:

@@ -27,7 +27,7 @@ class ProbeTicket:
 
 
 @dataclass(frozen=True, slots=True)
-class Sighting:
+class ProbeObservation:
     """The result of probing one address.
 
     Attributes:
@@ -56,51 +56,51 @@ def fingerprint(der: bytes) -> str:
     return sha256(der).hexdigest()
 
 
-def result_of(
-    ticket: ProbeTicket, sightings: Sequence[Sighting], resolver_error: str = ""
+def probe_result(
+    ticket: ProbeTicket, observations: Sequence[ProbeObservation], resolver_error: str = ""
 ) -> dict[str, Any]:
     """Return a probe's result as JSON values.
 
     No observations means that DNS returned no address, unless `resolver_error` is set.
     """
-    found = [(one.address, *finding) for one in sightings for finding in _findings(ticket, one)]
+    mismatches = [(item.address, *finding) for item in observations for finding in _findings(ticket, item)]
     if resolver_error:
-        found = [("", "resolver_failed", "an answer from the resolver", resolver_error)]
-    elif not sightings:
-        found = [("", "no_address", "an address in the DNS", "none")]
-    if ticket.https and ticket.certificate is None and not any(one.trusted for one in sightings):
-        found.insert(0, ("", "no_certificate", "a valid certificate", "the gateway has none"))
-    members = ("address", "finding", "expected", "observed")
+        mismatches = [("", "resolver_failed", "an answer from the resolver", resolver_error)]
+    elif not observations:
+        mismatches = [("", "no_address", "an address in the DNS", "none")]
+    if ticket.https and ticket.certificate is None and not any(item.trusted for item in observations):
+        mismatches.insert(0, ("", "no_certificate", "a valid certificate", "the gateway has none"))
+    keys = ("address", "finding", "expected", "observed")
     return {
         "hostname": ticket.hostname,
-        "state": "unverified" if found else "verified",
+        "state": "unverified" if mismatches else "verified",
         "expected": {"generation": ticket.generation, "certificate": ticket.certificate},
-        "observed": [*map(asdict, sightings)],
-        "findings": [dict(zip(members, one, strict=True)) for one in found],
+        "observed": [*map(asdict, observations)],
+        "findings": [dict(zip(keys, item, strict=True)) for item in mismatches],
     }
 
 
-def _findings(ticket: ProbeTicket, seen: Sighting) -> Iterator[tuple[str, str, str]]:
+def _findings(ticket: ProbeTicket, observation: ProbeObservation) -> Iterator[tuple[str, str, str]]:
     """Yield each mismatch as a tuple of finding, expected value and observed value."""
-    between = ", ".join(seen.between)
-    if seen.fault:
-        yield "unreachable", f"a gateway at port {ticket.port}", seen.fault
-    elif seen.gateway is None and seen.refused:
+    between = ", ".join(observation.between)
+    if observation.fault:
+        yield "unreachable", f"a gateway at port {ticket.port}", observation.fault
+    elif observation.gateway is None and observation.refused:
         text = (
-            f"a gateway that answers {seen.status}; it belongs to another deployment, is "
+            f"a gateway that answers {observation.status}; it belongs to another deployment, is "
             "disconnected or runs an old version"
         )
         yield "unknown_gateway", "one of our gateways", text
-    elif seen.gateway is None:
-        text = f"another server, which answers {seen.status}" + (f" ({between})" if between else "")
+    elif observation.gateway is None:
+        text = f"another server, which answers {observation.status}" + (f" ({between})" if between else "")
         yield "wrong_address", "one of our gateways", text
-    elif between and not seen.trusted:
+    elif between and not observation.trusted:
         yield "proxy_between", "a direct connection, or a proxy in proxy.trusted_proxies", between
-    wanted = ticket.certificate
-    if wanted and seen.certificate not in (None, wanted) and not seen.trusted:
-        yield "other_certificate", f"sha256 {wanted:.16}", f"sha256 {seen.certificate:.16}"
-    if seen.gateway is not None and not seen.served and not ticket.hostname.startswith(ANY_LABEL):
-        yield "not_served", "an app with this hostname", f"{seen.gateway} does not serve it"
-    if seen.generation is not None and seen.generation < ticket.generation:
-        text = f"generation {seen.generation} at {seen.gateway}"
+    expected = ticket.certificate
+    if expected and observation.certificate not in (None, expected) and not observation.trusted:
+        yield "other_certificate", f"sha256 {expected:.16}", f"sha256 {observation.certificate:.16}"
+    if observation.gateway is not None and not observation.served and not ticket.hostname.startswith(ANY_LABEL):
+        yield "not_served", "an app with this hostname", f"{observation.gateway} does not serve it"
+    if observation.generation is not None and observation.generation < ticket.generation:
+        text = f"generation {observation.generation} at {observation.gateway}"
         yield "old_generation", f"generation {ticket.generation} or later", text

@@ -12,36 +12,36 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from smartgw.base.identity import identity_of
+from smartgw.base.identity import load_cluster_identity
 from smartgw.base.settings.values import split_host_port
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_GATEWAYS, GatewayReport
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import app_tenant, changed_apps, get_app, name_holder
 from smartgw.features.domains.settings import DomainsConfig
-from smartgw.features.probes.addresses import addresses_of
-from smartgw.features.probes.client import MAX_ADDRESSES, look
+from smartgw.features.probes.addresses import resolve_addresses
+from smartgw.features.probes.client import MAX_ADDRESSES, probe_address
 from smartgw.features.probes.data.extension import PROBED_GATEWAY
-from smartgw.features.probes.data.nonce import CHANCE_BYTES, ProbedGateway, end_of, make_nonce
+from smartgw.features.probes.data.nonce import NONCE_RANDOM_BYTES, ProbedGateway, nonce_expiry, make_nonce
 from smartgw.features.probes.findings import (
     ANY_LABEL,
     ProbeTicket,
-    Sighting,
+    ProbeObservation,
     fingerprint,
-    result_of,
+    probe_result,
 )
 from smartgw.routing.table import domain_of
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 from smartgw.state.interface import MAX_CHANGE
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 
 @dataclass(slots=True)
-class Probed:
+class ProbeState:
     """The probe state of a changed hostname.
 
     Attributes:
@@ -61,17 +61,17 @@ class ProbeQueue:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._tenant_of: dict[str, str] = {}
-        self._by_tenant: dict[str, dict[str, Probed]] = {}
+        self._by_tenant: dict[str, dict[str, ProbeState]] = {}
 
-    def __iter__(self) -> Iterator[Probed]:
+    def __iter__(self) -> Iterator[ProbeState]:
         for names in self._by_tenant.values():
             yield from names.values()
 
-    def add(self, name: str, tenant: str, probed: Probed) -> None:
+    def add(self, name: str, tenant: str, probe_state: ProbeState) -> None:
         """Add or replace a hostname."""
         self.remove(name)
         self._tenant_of[name] = tenant
-        self._by_tenant.setdefault(tenant, {})[name] = probed
+        self._by_tenant.setdefault(tenant, {})[name] = probe_state
         if len(self._tenant_of) > self._limit:
             largest = max(self._by_tenant.values(), key=len)
             self.remove(next(iter(largest)))
@@ -84,21 +84,21 @@ class ProbeQueue:
             if not self._by_tenant[tenant]:
                 del self._by_tenant[tenant]
 
-    def next_due(self, now: float) -> tuple[str, Probed] | None:
+    def next_due(self, now: float) -> tuple[str, ProbeState] | None:
         """Return the most overdue hostname of the next tenant in round-robin order, or None."""
         for tenant, names in self._by_tenant.items():
-            name, probed = min(names.items(), key=lambda item: item[1].due)
-            if probed.due <= now:
+            name, probe_state = min(names.items(), key=lambda item: item[1].due)
+            if probe_state.due <= now:
                 self._by_tenant[tenant] = self._by_tenant.pop(tenant)
-                return name, probed
+                return name, probe_state
         return None
 
 
 MAX_NAMES: Final = 1_000
 _NONCE_SECONDS: Final = 120.0
-_SPREAD_SECONDS: Final = 0.3
+_PROPAGATION_SECONDS: Final = 0.3
 """Seconds for a new nonce to reach the other gateways."""
-_FIRST_SECONDS, _MOST_SECONDS = 5.0, 3600.0
+_FIRST_DELAY_SECONDS, _MAX_DELAY_SECONDS = 5.0, 3600.0
 """The initial and maximum delay between probes of a changed name. The delay doubles each time."""
 _log = logging.getLogger(__name__)
 
@@ -113,37 +113,37 @@ class Probes:
         self._https_port = https_port
         self._plane = plane
         self._name = f"{gateway.settings.cluster}/{gateway.settings.gateway}"
-        self._identity = identity_of(gateway.settings)
+        self._identity = load_cluster_identity(gateway.settings)
         # A remote gateway has only its cluster's public keys.
         self._keys = [*map(PublicKey.parse, gateway.settings.state.public_keys)]
         if self._identity is not None:
             self._keys.append(self._identity.public_key)
         self._nonce = ""
-        self._told = ProbedGateway(self._name, -1, frozenset(), ())
-        self._desired: Desired | None = None
+        self._published = ProbedGateway(self._name, -1, frozenset(), ())
+        self._state: ConfigState | None = None
         self._orders: dict[str, PendingOrder] = {}
         self._names = ProbeQueue(MAX_NAMES)
         self._resolver = CachingResolver()
         self._task = asyncio.create_task(self._run(), name="probes")
-        gateway.heartbeat.on_report.append(self._heard)
+        gateway.heartbeat.on_report.append(self._on_report)
         gateway.heartbeat.reporters.append(lambda: {"nonce": self._nonce})
 
     async def stop(self) -> None:
         """Stop probing."""
-        await end(self._task)
+        await cancel_and_wait(self._task)
 
     async def ticket(self, hostname: str) -> ProbeTicket:
         """Return the expected results and a nonce that all gateways answer for at least
         a minute.
         """
         settings, now = self._gateway.settings, time.time()
-        generation = self._gateway.acceptance.desired.generation
-        if end_of(self._nonce) < now + _NONCE_SECONDS / 2:
-            chance = secrets.token_bytes(CHANCE_BYTES)
-            self._nonce = make_nonce(now + _NONCE_SECONDS, chance, self._identity)
+        generation = self._gateway.applier.active_state.generation
+        if nonce_expiry(self._nonce) < now + _NONCE_SECONDS / 2:
+            random_bytes = secrets.token_bytes(NONCE_RANDOM_BYTES)
+            self._nonce = make_nonce(now + _NONCE_SECONDS, random_bytes, self._identity)
         self._publish(self._nonce)
         self._gateway.heartbeat.report_now()
-        await asyncio.sleep(_SPREAD_SECONDS)
+        await asyncio.sleep(_PROPAGATION_SECONDS)
         https = settings.listen.https
         port = split_host_port((https or settings.listen.http)[0])[1]
         port = (self._https_port() if https else None) or port
@@ -153,118 +153,118 @@ class Probes:
     def _fingerprint(self, hostname: str) -> str | None:
         """Return the SHA-256 of a hostname's certificate in hex, or None without a valid one."""
         certificates = self._plane.local.listeners.certificates
-        found = None if certificates is None else certificates.valid(hostname)
-        if found is not None and found.wake is not None:
-            found = found.wake()
-        if found is None:
+        certificate = None if certificates is None else certificates.find_valid(hostname)
+        if certificate is not None and certificate.load is not None:
+            certificate = certificate.load()
+        if certificate is None:
             return None
-        first, footer, _ = found.chain.decode().partition("-----END CERTIFICATE-----")
+        first, footer, _ = certificate.chain.decode().partition("-----END CERTIFICATE-----")
         return fingerprint(ssl.PEM_cert_to_DER_cert(first + footer))
 
     def results(self) -> list[dict[str, Any]]:
         """Return the last result for each changed hostname, the unverified ones first."""
-        found = (one.result for one in self._names)
-        return sorted(found, key=lambda result: (result["state"], result["hostname"]))
+        results = (item.result for item in self._names)
+        return sorted(results, key=lambda result: (result["state"], result["hostname"]))
 
     # ---- nonces ----
 
-    def _heard(self, report: GatewayReport) -> None:
-        if report.name == self._name or end_of(report.nonce) > time.time():
+    def _on_report(self, report: GatewayReport) -> None:
+        if report.name == self._name or nonce_expiry(report.nonce) > time.time():
             self._publish(report.nonce)
 
     def _publish(self, nonce: str) -> None:
-        acceptance, now = self._gateway.acceptance, time.time()
-        report, generation = acceptance.report, acceptance.desired.generation
+        applier, now = self._gateway.applier, time.time()
+        report, generation = applier.report, applier.active_state.generation
         if report is not None and report.refused:
             generation = report.generation
-        nonces = [one for one in (nonce, *self._told.nonces) if end_of(one) > now][:MAX_GATEWAYS]
-        keys = [key for some in self._gateway.view.keys.values() for key in some]
+        nonces = [item for item in (nonce, *self._published.nonces) if nonce_expiry(item) > now][:MAX_GATEWAYS]
+        keys = [key for cluster_keys in self._gateway.view.keys.values() for key in cluster_keys]
         keys += dict.fromkeys((*self._keys, *self._gateway.view.own_keys))
-        told = ProbedGateway(self._name, generation, frozenset(nonces), tuple(keys))
-        if told != self._told:
-            self._told = told
-            self._plane.publish(PROBED_GATEWAY, told)
+        probed_gateway = ProbedGateway(self._name, generation, frozenset(nonces), tuple(keys))
+        if probed_gateway != self._published:
+            self._published = probed_gateway
+            self._plane.publish(PROBED_GATEWAY, probed_gateway)
 
     # ---- tracking changes ----
 
-    def follow(self, desired: Desired, difference: StateDifference) -> None:
+    def apply(self, new_state: ConfigState, diff: StateDiff) -> None:
         """Queue probes for the hostnames that a state change adds. Full reloads are ignored."""
-        before, self._desired = self._desired, desired
-        if before is not None and len(changed_apps(difference)) <= MAX_CHANGE:
-            had, has = (_hostnames(state, changed_apps(difference)) for state in (before, desired))
-            for name in had - has:
+        before, self._state = self._state, new_state
+        if before is not None and len(changed_apps(diff)) <= MAX_CHANGE:
+            old_names, new_names = (_hostnames(state, changed_apps(diff)) for state in (before, new_state))
+            for name in old_names - new_names:
                 self._names.remove(name)
-            self._doubt(has - had)
+            self._queue_probes(new_names - old_names)
 
-    def ordered(self, changes: Mapping[str, PendingOrder | None]) -> None:
+    def orders_changed(self, changes: Mapping[str, PendingOrder | None]) -> None:
         """Track certificate orders, and probe their hostnames when they finish (value None)."""
         for key, order in changes.items():
             if order is not None:
                 self._orders[key] = order
             elif key in self._orders:
-                self._doubt(self._orders.pop(key).names)
+                self._queue_probes(self._orders.pop(key).names)
 
-    def _doubt(self, names: Iterable[str]) -> None:
+    def _queue_probes(self, names: Iterable[str]) -> None:
         for name in names if self._gateway.settings.section(DomainsConfig).probe else ():
-            unseen = {"state": "unverified", "expected": None, "observed": (), "findings": ()}
-            due = time.monotonic() + _FIRST_SECONDS
-            probed = Probed({"hostname": name, **unseen}, due, pause=_FIRST_SECONDS)
-            self._names.add(name, self._tenant_of(name), probed)
+            initial_result = {"state": "unverified", "expected": None, "observed": (), "findings": ()}
+            due = time.monotonic() + _FIRST_DELAY_SECONDS
+            probe_state = ProbeState({"hostname": name, **initial_result}, due, pause=_FIRST_DELAY_SECONDS)
+            self._names.add(name, self._tenant_of(name), probe_state)
 
     def _tenant_of(self, hostname: str) -> str:
         """Return the tenant that serves a hostname, or "" for the gateway's own names."""
-        if self._desired is None:
+        if self._state is None:
             return ""
-        return app_tenant(self._desired, name_holder(self._desired, hostname) or "") or ""
+        return app_tenant(self._state, name_holder(self._state, hostname) or "") or ""
 
     # ---- probing ----
 
     async def _run(self) -> None:
         certificates = self._plane.local.listeners.certificates
-        brought = () if certificates is None else certificates.from_files
+        uploaded = () if certificates is None else certificates.from_files
         while True:
             await asyncio.sleep(1.0)
-            if certificates is not None and brought is not certificates.from_files:
-                before, brought = brought, certificates.from_files
-                self._doubt(name for one in {*brought} - {*before} for name in one.names)
+            if certificates is not None and uploaded is not certificates.from_files:
+                before, uploaded = uploaded, certificates.from_files
+                self._queue_probes(name for item in {*uploaded} - {*before} for name in item.names)
             if (due := self._names.next_due(time.monotonic())) is None:
                 continue
-            name, probed = due
+            name, probe_state = due
             try:
-                probed.result = await self._probe(name.replace("*.", ANY_LABEL))
+                probe_state.result = await self._probe(name.replace("*.", ANY_LABEL))
             except Exception:  # an unexpected error must not stop the other probes
                 _log.exception("%s could not be probed", name)
-            probed.pause = min(2 * probed.pause, _MOST_SECONDS)
-            fits = probed.result["state"] == "verified"
-            probed.due = float("inf") if fits else time.monotonic() + probed.pause
+            probe_state.pause = min(2 * probe_state.pause, _MAX_DELAY_SECONDS)
+            verified = probe_state.result["state"] == "verified"
+            probe_state.due = float("inf") if verified else time.monotonic() + probe_state.pause
 
     async def _probe(self, hostname: str) -> dict[str, Any]:
         resolvers = [*map(split_host_port, self._gateway.settings.section(DomainsConfig).resolvers)]
-        found, error = await addresses_of(hostname, resolvers, self._resolver)
+        resolved, error = await resolve_addresses(hostname, resolvers, self._resolver)
         ticket = await self.ticket(hostname)
-        looks = (self._look(ticket, address) for address in found[:MAX_ADDRESSES])
-        return result_of(ticket, await asyncio.gather(*looks), error)
+        probes = (self._probe_address(ticket, address) for address in resolved[:MAX_ADDRESSES])
+        return probe_result(ticket, await asyncio.gather(*probes), error)
 
-    async def _look(self, ticket: ProbeTicket, address: str) -> Sighting:
+    async def _probe_address(self, ticket: ProbeTicket, address: str) -> ProbeObservation:
         # A tenant's DNS records could point to our internal machines.
         if (
-            addresses.public(
+            addresses.check_public_ip(
                 address, networks=self._gateway.settings.section(DomainsConfig).private_networks
             )
             is not None
         ):
-            return Sighting(
+            return ProbeObservation(
                 address, "not probed: the address is private and outside domains.private_networks"
             )
-        return await look(ticket, address)
+        return await probe_address(ticket, address)
 
 
-def _hostnames(desired: Desired, changed: Iterable[str]) -> set[str]:
+def _hostnames(state: ConfigState, changed: Iterable[str]) -> set[str]:
     """Return the custom hostnames of these apps and domains. Labels need no DNS record."""
     names: set[str] = set()
     for app_id in changed:
-        if (domain := domain_of(app_id)) is not None and name_holder(desired, domain) is not None:
+        if (domain := domain_of(app_id)) is not None and name_holder(state, domain) is not None:
             names.add(domain)
-        elif (app := get_app(desired, app_id)) is not None:
+        elif (app := get_app(state, app_id)) is not None:
             names.update(app.hostnames)
     return names

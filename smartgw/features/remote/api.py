@@ -14,7 +14,7 @@ from typing import Any, Final
 from aiohttp import web
 from pydantic import Field, ValidationError
 
-from smartgw.base.identity import own_identity
+from smartgw.base.identity import load_gateway_identity
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.readiness import Phase
 from smartgw.base.rights import Right
@@ -29,7 +29,7 @@ from smartgw.control.api.models import (
     request_model,
 )
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Access,
     Call,
     Endpoints,
@@ -38,11 +38,11 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.resources import (
-    AWAY,
+    STATE_UNAVAILABLE,
     REFUSED,
     Records,
     no_state,
-    sees,
+    can_access_record,
     unavailable,
 )
 from smartgw.control.api.responses import (
@@ -56,18 +56,18 @@ from smartgw.control.api.responses import (
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_BYTES, GatewayReport
 from smartgw.features.remote.authentication import calling_gateway, end_rotation
-from smartgw.features.remote.records import GATEWAYS, GatewayApart, gateway_key, token_digest
+from smartgw.features.remote.records import GATEWAYS, RemoteGateway, gateway_key, token_digest
 from smartgw.features.remote.source import BundleSource
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
-    GENERATION_FIELD,
+    GENERATION_HEADER,
     MEDIA_TYPE,
     POLL_SECONDS,
     BundleScope,
 )
 from smartgw.state.disk.cache import bundle_of
-from smartgw.state.interface import DurableState
+from smartgw.state.interface import StateStore
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.ids import check_id
@@ -77,7 +77,7 @@ _SYNC_PATH: Final = "/api/v3/gateways/{gateway}"
 """The prefix of the endpoints that a remote gateway itself calls."""
 
 
-class GatewayWrite(request_model(GatewayApart)):  # type: ignore[misc]
+class GatewayWrite(request_model(RemoteGateway)):  # type: ignore[misc]
     """A remote gateway's tenants and optional client certificate."""
 
 
@@ -90,7 +90,7 @@ class GatewayResource(GatewayWrite, StoredObject):
     )
 
 
-class GatewayMade(GatewayResource):
+class GatewayCredentials(GatewayResource):
     """A remote gateway with its new token and the other values needed to configure it."""
 
     token: str = Field(
@@ -113,20 +113,20 @@ class RegistrationsApi(Endpoints, tag="bundles"):
     def __init__(self, gateway: Context, audit: Audit) -> None:
         self._gateway = gateway
         self._records = Records(
-            durable=lambda: gateway.durable,
+            store=lambda: gateway.store,
             audit=audit,
             kind=GATEWAYS,
             name="gateway",
-            shown=_json,
+            shown=_gateway_json,
         )
 
     @endpoint(
         "GET",
         "/api/v3/remote-gateways",
         ResponseSpec(200, "A page of registrations.", GatewayList),
-        AWAY,
+        STATE_UNAVAILABLE,
         query=Page,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def list_remote_gateways(self, call: Call) -> Reply:
         """List remote gateways.
@@ -139,84 +139,84 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         "GET",
         PATH,
         ResponseSpec(200, "The registration.", GatewayResource),
-        AWAY,
+        STATE_UNAVAILABLE,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def read_remote_gateway(self, call: Call) -> Reply:
         """Get a remote gateway.
 
         The response does not include the token.
         """
-        name = _name(call)
+        name = _gateway_id(call)
         return self._records.read(call, gateway_key(name), name)
 
     @endpoint(
         "PUT",
         PATH,
         ResponseSpec(200, "Replaced or unchanged.", GatewayResource),
-        ResponseSpec(201, "Registered.", GatewayMade),
+        ResponseSpec(201, "Registered.", GatewayCredentials),
         REFUSED,
-        AWAY,
+        STATE_UNAVAILABLE,
         body=GatewayWrite,
         versioned=True,
         right=Right.GATEWAYS,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def put_remote_gateway(self, call: Call) -> Reply:
         """Register or update a remote gateway.
 
         The token is returned only when the gateway is first registered. Updates do not change it.
         """
-        name, tenants = _name(call), tuple(sorted({*call.body.tenants}))
-        for tenant in sorted(tenants, key=call.sees):
+        name, tenants = _gateway_id(call), tuple(sorted({*call.body.tenants}))
+        for tenant in sorted(tenants, key=call.can_access):
             call.allow(tenant)
-        access = self._access()
-        check_free(self._gateway, name)
+        credentials = self._new_credentials()
+        check_gateway_id_free(self._gateway, name)
 
         def registered(before: Record | None) -> Record:
-            if not isinstance(before, GatewayApart):
-                before = GatewayApart(name, (), token_digest(access["token"]))
+            if not isinstance(before, RemoteGateway):
+                before = RemoteGateway(name, (), token_digest(credentials["token"]))
             return replace(before, tenants=tenants, cert_sha256=call.body.cert_sha256)
 
         reply = await self._records.change(call, gateway_key(name), registered, {"apart": name})
-        return replace(reply, body=reply.body | access) if reply.status == 201 else reply
+        return replace(reply, body=reply.body | credentials) if reply.status == 201 else reply
 
     @endpoint(
         "POST",
         f"{PATH}/rotate",
-        ResponseSpec(200, "The new token.", GatewayMade),
+        ResponseSpec(200, "The new token.", GatewayCredentials),
         REFUSED,
-        AWAY,
+        STATE_UNAVAILABLE,
         versioned=True,
         right=Right.GATEWAYS,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def rotate_remote_gateway(self, call: Call) -> Reply:
         """Rotate a remote gateway's token.
 
         The previous token remains valid until the new one is used, for at most 24 hours.
         """
-        name, access = _name(call), self._access()
+        name, credentials = _gateway_id(call), self._new_credentials()
 
         def rotated(before: Record | None) -> Record:
-            if not isinstance(before, GatewayApart):
+            if not isinstance(before, RemoteGateway):
                 raise unknown("gateway", name)
-            return before.rotated(token_digest(access["token"]), time.time())
+            return before.rotated(token_digest(credentials["token"]), time.time())
 
         key = gateway_key(name)
         reply = await self._records.change(call, key, rotated, {"apart": name}, "rotate")
-        return replace(reply, body=reply.body | access)
+        return replace(reply, body=reply.body | credentials)
 
     @endpoint(
         "DELETE",
         PATH,
         ResponseSpec(204, "The gateway was removed."),
         REFUSED,
-        AWAY,
+        STATE_UNAVAILABLE,
         versioned=True,
         right=Right.GATEWAYS,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def delete_remote_gateway(self, call: Call) -> Reply:
         """Remove a remote gateway.
@@ -224,10 +224,10 @@ class RegistrationsApi(Endpoints, tag="bundles"):
         The gateway receives no more bundles, and changes no longer wait for it. It keeps serving
         its last bundle until it is stopped.
         """
-        name = _name(call)
+        name = _gateway_id(call)
         return await self._records.delete(call, gateway_key(name), {"apart": name})
 
-    def _access(self) -> dict[str, str]:
+    def _new_credentials(self) -> dict[str, str]:
         """Generate a token, and return the extra fields of `GatewayCredentials`."""
         return {
             "token": f"sgwa_{secrets.token_hex(32)}",
@@ -238,7 +238,7 @@ class RegistrationsApi(Endpoints, tag="bundles"):
 
 def signer(gateway: Context) -> Identity:
     """Return the key that signs bundles. Raises ApiError if none is configured."""
-    if (identity := own_identity(gateway.settings)) is None:
+    if (identity := load_gateway_identity(gateway.settings)) is None:
         message = (
             "this gateway has no key to sign bundles; run `smartgw keypairs create "
             "cluster.seed`, and set identity.seed_file to that file on all gateways in the cluster"
@@ -247,18 +247,18 @@ def signer(gateway: Context) -> Identity:
     return identity
 
 
-def check_free(gateway: Context, name: str) -> None:
+def check_gateway_id_free(gateway: Context, name: str) -> None:
     """Raise ApiError if a regular gateway has this ID, which prevents impersonation."""
-    if any(one.gateway == name and not one.tenants for one, _ in gateway.heartbeat.sharing()):
+    if any(report.gateway == name and not report.tenants for report, _ in gateway.heartbeat.state_peers()):
         message = f"{name} is already the ID of a regular gateway; choose a different ID"
         raise ApiError(409, "name_taken", message)
 
 
-def _name(call: Call) -> str:
+def _gateway_id(call: Call) -> str:
     return parameter(partial(check_id, "gateway id"), call.path["gateway"], "gateway")
 
 
-def _json(_: Desired, record: GatewayApart) -> dict[str, Any]:
+def _gateway_json(_: ConfigState, record: RemoteGateway) -> dict[str, Any]:
     return {
         "gateway": record.gateway,
         "tenants": list(record.tenants),
@@ -269,11 +269,11 @@ def _json(_: Desired, record: GatewayApart) -> dict[str, Any]:
 
 _MAX_POLLS: Final = 4
 """Maximum concurrent polls per gateway. A gateway has two during a handover."""
-_LOOK_SECONDS: Final = 1.0
+_DISCONNECT_CHECK_SECONDS: Final = 1.0
 """How often a long poll checks whether its client disconnected or this gateway is stopping."""
 
 
-class BundleHad(Model):
+class BundlePollQuery(Model):
     """Query parameters that describe the caller's current bundle."""
 
     have: str = Field(
@@ -291,7 +291,7 @@ class BundleHad(Model):
     )
 
 
-class WhoseBundle(Model):
+class BundleQuery(Model):
     """Query parameters that select a bundle."""
 
     gateway: Id | None = Field(
@@ -310,7 +310,7 @@ class BundlesApi(Endpoints, tag="bundles"):
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._source = BundleSource()
-        self._aside = BackgroundExecutor()
+        self._executor = BackgroundExecutor()
         self._polls: Counter[str] = Counter()
 
     @endpoint(
@@ -318,11 +318,11 @@ class BundlesApi(Endpoints, tag="bundles"):
         "/api/v3/bundle",
         ResponseSpec(200, "The bundle."),
         REFUSED,
-        AWAY,
-        query=WhoseBundle,
+        STATE_UNAVAILABLE,
+        query=BundleQuery,
         media_type=MEDIA_TYPE,
         right=Right.GATEWAYS,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def export_bundle(self, call: Call) -> web.Response:
         """Export the state as a signed bundle.
@@ -330,18 +330,18 @@ class BundlesApi(Endpoints, tag="bundles"):
         The bundle contains only hashes of keys and tokens, and secrets remain encrypted.
         """
         name, settings = call.query.gateway, self._gateway.settings
-        desired = self._durable().desired
+        desired = self._durable().state
         if name is None:
             call.allow(None)
             scope = BundleScope(settings.cluster, settings.gateway, ALL_TENANTS)
             identity = signer(self._gateway)
-            data = await self._aside.run(bundle_of, desired, scope, time.time(), identity)
+            data = await self._executor.run(bundle_of, desired, scope, time.time(), identity)
             return self._response(desired, data)
-        found = desired.record(gateway_key(name))
-        if not isinstance(found, GatewayApart) or not sees(call, desired, found):
+        registration = desired.record(gateway_key(name))
+        if not isinstance(registration, RemoteGateway) or not can_access_record(call, desired, registration):
             raise unknown("gateway", name)
-        call.need()
-        return await self._next(desired, found, BundleHad())
+        call.require_right()
+        return await self._next_bundle(desired, registration, BundlePollQuery())
 
     @endpoint(
         "GET",
@@ -349,13 +349,13 @@ class BundlesApi(Endpoints, tag="bundles"):
         ResponseSpec(200, "A full bundle or a delta."),
         ResponseSpec(304, "The version has not changed."),
         REFUSED,
-        AWAY,
+        STATE_UNAVAILABLE,
         description=(
             f"Waits up to {POLL_SECONDS} seconds for a version other than `have`. If this gateway "
             "knows that version, the response contains only the head and the changed records."
         ),
         access=Access.GATEWAY,
-        query=BundleHad,
+        query=BundlePollQuery,
         media_type=MEDIA_TYPE,
     )
     async def poll_bundle(self, call: Call) -> web.Response:
@@ -366,7 +366,7 @@ class BundlesApi(Endpoints, tag="bundles"):
                 f"this gateway already has {_MAX_POLLS} polls waiting; register each gateway with "
                 "its own ID"
             )
-            raise ApiError(429, "rate_limited", message, fields={"Retry-After": "1"})
+            raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})
         self._polls[caller.gateway] += 1
         try:
             await end_rotation(call.request, self._durable(), caller)
@@ -375,44 +375,44 @@ class BundlesApi(Endpoints, tag="bundles"):
             self._polls -= Counter((caller.gateway,))
 
     async def _wait(self, call: Call) -> web.Response:
-        had: BundleHad = call.query
+        query: BundlePollQuery = call.query
         durable, loop = self._durable(), asyncio.get_running_loop()
-        end, seen = loop.time() + POLL_SECONDS, None
+        end, checked_state = loop.time() + POLL_SECONDS, None
         while True:
             # Authenticate on every iteration, because the token or tenants may have changed.
-            desired, caller = durable.desired, self._caller(call)
-            if had.have and (durable.age or self._gateway.leaving.phase is not Phase.SERVING):
+            desired, caller = durable.state, self._caller(call)
+            if query.have and (durable.age or self._gateway.drain.phase is not Phase.SERVING):
                 raise unavailable(
                     "this gateway is not currently following the shared state; try another gateway"
                 )
-            last = loop.time() >= end or call.request.transport is None
+            is_final = loop.time() >= end or call.request.transport is None
             # The caller may have polled a gateway that is slightly ahead of this one.
-            if last or (desired is not seen and desired.generation >= (had.generation or 0)):
-                seen, response = desired, await self._next(desired, caller, had)
-                if last or response.status == 200:
+            if is_final or (desired is not checked_state and desired.generation >= (query.generation or 0)):
+                checked_state, response = desired, await self._next_bundle(desired, caller, query)
+                if is_final or response.status == 200:
                     return response
-            if durable.desired is desired:
-                await durable.changed(min(_LOOK_SECONDS, end - loop.time()))
+            if durable.state is desired:
+                await durable.wait_for_change(min(_DISCONNECT_CHECK_SECONDS, end - loop.time()))
 
-    async def _next(self, desired: Desired, gateway: GatewayApart, had: BundleHad) -> web.Response:
+    async def _next_bundle(self, desired: ConfigState, gateway: RemoteGateway, query: BundlePollQuery) -> web.Response:
         scope = BundleScope(self._gateway.settings.cluster, gateway.gateway, gateway.tenants)
-        anyway = had.generation is not None and had.generation < desired.generation
-        data = await self._source.after(had.have, desired, scope, signer(self._gateway), anyway)
+        force = query.generation is not None and query.generation < desired.generation
+        data = await self._source.build_update(query.have, desired, scope, signer(self._gateway), force)
         return self._response(desired, data)
 
-    def _response(self, desired: Desired, data: bytes | None) -> web.Response:
+    def _response(self, desired: ConfigState, data: bytes | None) -> web.Response:
         age = int(self._durable().age or 0)
-        fields = {GENERATION_FIELD: str(desired.generation), "Age": str(age)}
+        headers = {GENERATION_HEADER: str(desired.generation), "Age": str(age)}
         if data is None:
-            return web.Response(status=304, headers=fields)
-        return web.Response(body=data, content_type=MEDIA_TYPE, headers=fields)
+            return web.Response(status=304, headers=headers)
+        return web.Response(body=data, content_type=MEDIA_TYPE, headers=headers)
 
     @endpoint(
         "POST",
         f"{_SYNC_PATH}/report",
         ResponseSpec(204, "The report was forwarded."),
         REFUSED,
-        AWAY,
+        STATE_UNAVAILABLE,
         tag="gateway",
         access=Access.GATEWAY,
         takes=("application/json",),
@@ -425,28 +425,28 @@ class BundlesApi(Endpoints, tag="bundles"):
         This gateway forwards the report to all other gateways.
         """
         caller, settings = self._caller(call), self._gateway.settings
-        check_free(self._gateway, caller.gateway)
+        check_gateway_id_free(self._gateway, caller.gateway)
         try:
             report = GatewayReport.model_validate_json(call.body)
         except ValidationError:
             raise BadBody(("", "is not a valid gateway report")) from None
         scope = BundleScope(settings.cluster, caller.gateway, caller.tenants)
-        believed = report.as_apart(scope, settings.state.bucket)
+        sanitized = report.as_remote(scope, settings.state.bucket)
         # Defaults and tenants enlarge the report, and NATS disconnects clients that exceed
         # max_payload.
-        if len(believed.as_json()) > MAX_BYTES:
+        if len(sanitized.as_json()) > MAX_BYTES:
             raise BadBody(("", f"must be at most {MAX_BYTES} bytes with all default values"))
-        self._gateway.heartbeat.relay(believed)
+        self._gateway.heartbeat.relay(sanitized)
         return Reply(None, 204)
 
-    def _caller(self, call: Call) -> GatewayApart:
+    def _caller(self, call: Call) -> RemoteGateway:
         terminators = self._gateway.settings.auth.trusted_terminators
-        if (found := calling_gateway(call.request, self._durable().desired, terminators)) is None:
+        if (registration := calling_gateway(call.request, self._durable().state, terminators)) is None:
             raise unauthorized('Bearer realm="smartgw"')
-        return found
+        return registration
 
-    def _durable(self) -> DurableState:
-        if (durable := self._gateway.durable) is None:
+    def _durable(self) -> StateStore:
+        if (durable := self._gateway.store) is None:
             raise no_state()
         if durable.age is None:
             raise unavailable("the shared state has not been loaded yet; try again")

@@ -13,32 +13,32 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
-from smartgw.features.remote.certificate_proof import PROOF_FIELD, proves
-from smartgw.features.remote.records import GatewayApart, gateway_key, token_digest
-from smartgw.state.desired import Desired
-from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
+from smartgw.features.remote.certificate_proof import PROOF_HEADER, verify_certificate_proof
+from smartgw.features.remote.records import RemoteGateway, gateway_key, token_digest
+from smartgw.state.desired import ConfigState
+from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 
 Terminators = Sequence[IPv4Network | IPv6Network]
-_AROUND_BASE64: Final = re.compile(r"-----(?:BEGIN|END) CERTIFICATE-----|[:\s]")
+_PEM_DELIMITERS: Final = re.compile(r"-----(?:BEGIN|END) CERTIFICATE-----|[:\s]")
 
 
 def calling_gateway(
-    request: web.Request, desired: Desired, terminators: Terminators
-) -> GatewayApart | None:
+    request: web.Request, desired: ConfigState, terminators: Terminators
+) -> RemoteGateway | None:
     """Return the gateway named in the request path, or None if authentication fails."""
-    found = desired.record(gateway_key(request.match_info.get("gateway", "")))
+    gateway = desired.record(gateway_key(request.match_info.get("gateway", "")))
     token, now = _token(request), time.time()
-    if not isinstance(found, GatewayApart) or not found.accepts(token, now):
+    if not isinstance(gateway, RemoteGateway) or not gateway.accepts(token, now):
         return None
-    pinned = found.cert_sha256
+    pinned = gateway.cert_sha256
     if pinned is None or pinned == _certificate(request, terminators):
-        return found
-    return found if proves(request.headers.get(PROOF_FIELD, ""), pinned, token, now) else None
+        return gateway
+    return gateway if verify_certificate_proof(request.headers.get(PROOF_HEADER, ""), pinned, token, now) else None
 
 
-async def end_rotation(request: web.Request, durable: DurableState, caller: GatewayApart) -> None:
+async def end_rotation(request: web.Request, durable: StateStore, caller: RemoteGateway) -> None:
     """Revoke the previous token once the new one is used. The next request retries on failure."""
-    stored = durable.desired.stored(caller.key)
+    stored = durable.state.stored(caller.key)
     if caller.before is not None and stored is not None and _token(request) == caller.digest:
         with contextlib.suppress(ChangeRefused, Conflict, StateUnavailable):
             await durable.write(replace(caller, before=None, until=0), stored.revision)
@@ -55,10 +55,10 @@ def _certificate(request: web.Request, terminators: Terminators) -> str | None:
     `Client-Cert` is either in RFC 9440 format or URL-encoded PEM, the only format nginx can send.
     """
     try:
-        (field,) = request.headers.getall("Client-Cert", [])
+        (header,) = request.headers.getall("Client-Cert", [])
         if not any(ip_address(request.remote or "") in network for network in terminators):
             return None
-        der = base64.b64decode(_AROUND_BASE64.sub("", unquote(field)), validate=True)
+        der = base64.b64decode(_PEM_DELIMITERS.sub("", unquote(header)), validate=True)
     except ValueError:
         return None
     return sha256(der).hexdigest()

@@ -9,10 +9,10 @@ import base64
 from hashlib import sha256
 from typing import Any, Final
 
-PROOF_FIELD: Final = "Smartgw-Certificate"
+PROOF_HEADER: Final = "Smartgw-Certificate"
 SKEW_SECONDS: Final = 300
 _TYPE: Final = "smartgw-certificate+jwt"
-_OF_CURVES: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
+_ALGORITHM_BY_CURVE: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
 
 
 class CertificateProver:
@@ -24,7 +24,7 @@ class CertificateProver:
 
         certificate = x509.load_pem_x509_certificate(pem)
         der = certificate.public_bytes(Encoding.DER)
-        self._head = {"typ": _TYPE, "x5c": [base64.b64encode(der).decode()]}
+        self._jwt_header = {"typ": _TYPE, "x5c": [base64.b64encode(der).decode()]}
         self._algorithm = _algorithm(certificate.public_key())
         self._key: Any = load_pem_private_key(pem, None)
 
@@ -33,19 +33,19 @@ class CertificateProver:
         import jwt
 
         claims = {"sub": token_digest, "iat": int(now)}
-        return jwt.encode(claims, self._key, self._algorithm, self._head)
+        return jwt.encode(claims, self._key, self._algorithm, self._jwt_header)
 
 
-def proves(proof: str, pinned: str, token_digest: str, now: float) -> bool:
+def verify_certificate_proof(proof: str, pinned: str, token_digest: str, now: float) -> bool:
     """Return whether a proof is recent and signed by the certificate with digest `pinned`."""
     import jwt
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
 
     try:
-        head = jwt.get_unverified_header(proof)
-        der = base64.b64decode(head["x5c"][0], validate=True)
-        if head["typ"] != _TYPE or sha256(der).hexdigest() != pinned:
+        header = jwt.get_unverified_header(proof)
+        der = base64.b64decode(header["x5c"][0], validate=True)
+        if header["typ"] != _TYPE or sha256(der).hexdigest() != pinned:
             return False
         key: Any = x509.load_der_x509_certificate(der).public_key()
         claims = jwt.decode(proof, key, [_algorithm(key)], options={"verify_iat": False})
@@ -65,6 +65,6 @@ def _algorithm(key: object) -> str:
         return "EdDSA"
     if isinstance(key, rsa.RSAPublicKey):
         return "PS256"
-    if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in _OF_CURVES:
-        return _OF_CURVES[key.curve.name]
+    if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in _ALGORITHM_BY_CURVE:
+        return _ALGORITHM_BY_CURVE[key.curve.name]
     raise ValueError("the key must be Ed25519, RSA, P-256, P-384 or P-521")

@@ -5,17 +5,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
     action,
     connect,
-    done,
+    response_body,
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, duration, listing, print_result
+from smartgw.cli.output import with_label, duration, listing, print_result
 from smartgw.cli.parser import Argument, Command, argument
 
 EXAMPLES = f"""\
@@ -23,7 +23,7 @@ Every configuration change has a generation number. Gateways that show the same 
 the same records. The exit code is 1 if a gateway has rejected a change, is 10 seconds behind, or
 has not reported for 15 seconds.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw gateways
   smartgw gateways --json
@@ -32,19 +32,19 @@ REMOTE_EXAMPLES = f"""\
 A remote gateway has no access to the shared state. Instead, it downloads its tenants' records as
 signed bundles.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw remote-gateways
   smartgw remote-gateways create edge-1 --tenant acme
   smartgw remote-gateways rotate edge-1
 """
 
-_REGISTERED = "/api/v3/remote-gateways"
+_REMOTE_GATEWAYS_PATH = "/api/v3/remote-gateways"
 
 
 def _list_remote(args: argparse.Namespace) -> int:
-    found = connect(args).list_all(_REGISTERED, "gateways")
-    return print_result(args, found, _table(found["gateways"]))
+    result = connect(args).list_all(_REMOTE_GATEWAYS_PATH, "gateways")
+    return print_result(args, result, _table(result["gateways"]))
 
 
 def _path(args: argparse.Namespace) -> str:
@@ -53,34 +53,34 @@ def _path(args: argparse.Namespace) -> str:
 
 def _add(args: argparse.Namespace) -> int:
     api = connect(args)
-    answer = api.create(_path(args), _named(args))
-    if answer.status == 412:
-        remedy = f"to get a new token, run: smartgw remote-gateways rotate {args.gateway}"
-        raise CommandError(f"{args.gateway} is already registered; {remedy}")
-    found = done(answer, (201,))
-    return print_result(args, found, _settings(found, api.responder))
+    response = api.create(_path(args), _fields_from_args(args))
+    if response.status == 412:
+        hint = f"to get a new token, run: smartgw remote-gateways rotate {args.gateway}"
+        raise CommandError(f"{args.gateway} is already registered; {hint}")
+    result = response_body(response, (201,))
+    return print_result(args, result, _settings(result, api.responder))
 
 
 def _set(args: argparse.Namespace) -> int:
     def change(before: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: before[name] for name in ("tenants", "cert_sha256")} | _named(args)
+        return {name: before[name] for name in ("tenants", "cert_sha256")} | _fields_from_args(args)
 
-    found = done(connect(args).update(_path(args), change))
-    return print_result(args, found, _table([found]))
+    result = response_body(connect(args).update(_path(args), change))
+    return print_result(args, result, _table([result]))
 
 
 def _rotate(args: argparse.Namespace) -> int:
-    found = connect(args).post(f"{_path(args)}/rotate")
+    result = connect(args).post(f"{_path(args)}/rotate")
     lines = [
-        found["token"],
+        result["token"],
         "",
         f"Save this token in state.token_file on {args.gateway}. No restart is needed.",
         (
             "The previous token expires when the new one is first used, or at "
-            f"{found['rotating_until']}."
+            f"{result['rotating_until']}."
         ),
     ]
-    return print_result(args, found, lines)
+    return print_result(args, result, lines)
 
 
 def _remove(args: argparse.Namespace) -> int:
@@ -89,54 +89,54 @@ def _remove(args: argparse.Namespace) -> int:
     return print_result(args, {"removed": args.gateway}, [text])
 
 
-def _unheard(api: ApiClient, reporting: Sequence[Mapping[str, Any]]) -> list[str]:
+def _not_reporting(api: ApiClient, reporting: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the registered remote gateways that are not reporting."""
     try:
-        registered = api.list_all(_REGISTERED, "gateways")["gateways"]
+        registered = api.list_all(_REMOTE_GATEWAYS_PATH, "gateways")["gateways"]
     except CommandError:
         return []  # still show the reports when the shared state is unavailable
-    return sorted({one["gateway"] for one in registered} - {one["gateway"] for one in reporting})
+    return sorted({gateway["gateway"] for gateway in registered} - {gateway["gateway"] for gateway in reporting})
 
 
-def _named(args: argparse.Namespace) -> dict[str, object]:
-    named: dict[str, object] = {"tenants": args.tenant} if args.tenant else {}
+def _fields_from_args(args: argparse.Namespace) -> dict[str, object]:
+    fields: dict[str, object] = {"tenants": args.tenant} if args.tenant else {}
     if args.cert_sha256 is not None:
         # Also accept the format that openssl prints.
-        named["cert_sha256"] = args.cert_sha256.replace(":", "").lower() or None
-    return named
+        fields["cert_sha256"] = args.cert_sha256.replace(":", "").lower() or None
+    return fields
 
 
-def _settings(made: Mapping[str, Any], source: ApiEndpoint) -> Iterator[str]:
+def _settings(registration: Mapping[str, Any], source: ApiEndpoint) -> Iterator[str]:
     url = source.address if "://" in source.address else f"http://{source.address}"
-    yield from (made["token"], "")
+    yield from (registration["token"], "")
     yield "This token is shown only once. Save it in a file that only the gateway can read."
     yield "Copy base_domains, host_networks, [nats] and [enrollment] from another gateway"
     yield from ("in the same cluster, and add these settings:", "")
-    yield from (f'cluster = "{made["cluster"]}"', f'gateway = "{made["gateway"]}"', "")
-    yield from ("[state]", f'from = ["{url}"]', f'keys = ["{made["key"]}"]')
+    yield from (f'cluster = "{registration["cluster"]}"', f'gateway = "{registration["gateway"]}"', "")
+    yield from ("[state]", f'from = ["{url}"]', f'keys = ["{registration["key"]}"]')
     yield from ('token_file = "/etc/smartgw/gateway.token"', 'dir = "/var/lib/smartgw"')
 
 
 def _table(gateways: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
-            one["gateway"],
-            ", ".join(one["tenants"]),
-            (one["cert_sha256"] or "-")[:16],
-            one["rotating_until"] or "-",
+            gateway["gateway"],
+            ", ".join(gateway["tenants"]),
+            (gateway["cert_sha256"] or "-")[:16],
+            gateway["rotating_until"] or "-",
         )
-        for one in gateways
+        for gateway in gateways
     ]
-    nothing = (
+    empty_message = (
         "no remote gateways; to add one, run: smartgw remote-gateways create ID --tenant TENANT"
     )
-    return listing(("GATEWAY", "TENANTS", "CERTIFICATE", "OLD TOKEN UNTIL"), rows, nothing)
+    return listing(("GATEWAY", "TENANTS", "CERTIFICATE", "OLD TOKEN UNTIL"), rows, empty_message)
 
 
 _GATEWAY = argument("gateway", metavar="ID", help="remote gateway ID")
 
 
-def _members(*, required: bool) -> tuple[Argument, ...]:
+def _registration_arguments(*, required: bool) -> tuple[Argument, ...]:
     tenant = "tenant whose records the gateway receives (repeatable)"
     certificate = 'SHA-256 fingerprint of the required client certificate, or "" for none'
     return (
@@ -147,58 +147,58 @@ def _members(*, required: bool) -> tuple[Argument, ...]:
 
 
 def _list(args: argparse.Namespace) -> int:
-    found = connect(args).get("/api/v3/gateways")
-    found["unheard"] = _unheard(connect(args), found["gateways"])
+    result = connect(args).get("/api/v3/gateways")
+    result["unheard"] = _not_reporting(connect(args), result["gateways"])
     return print_result(
-        args, found, _lines(found), failed=any(one["degraded"] for one in found["gateways"])
+        args, result, _lines(result), failed=any(gateway["degraded"] for gateway in result["gateways"])
     )
 
 
-def _lines(found: Mapping[str, Any]) -> Iterator[str]:
-    gateways = {f"{one['cluster']}/{one['gateway']}": one for one in found["gateways"]}
+def _lines(result: Mapping[str, Any]) -> Iterator[str]:
+    gateways = {f"{gateway['cluster']}/{gateway['gateway']}": gateway for gateway in result["gateways"]}
     rows = [
         (
             name,
-            one["status"],
-            one["mode"],
-            "-" if one["generation"] is None else str(one["generation"]),
-            (one["version"] or "-")[:12],
-            one["release"],
-            f"{duration(one.get('last_seen_seconds', 0))} ago",
+            gateway["status"],
+            gateway["mode"],
+            "-" if gateway["generation"] is None else str(gateway["generation"]),
+            (gateway["version"] or "-")[:12],
+            gateway["release"],
+            f"{duration(gateway.get('last_seen_seconds', 0))} ago",
         )
-        for name, one in gateways.items()
+        for name, gateway in gateways.items()
     ]
     if rows:
-        yield f"the state is at generation {found['generation']}"
-    heads = ("GATEWAY", "STATUS", "MODE", "GENERATION", "VERSION", "RELEASE", "SEEN")
-    yield from listing(heads, rows, "no gateways with a shared state are reporting", len(rows))
-    for name in found["unheard"]:
+        yield f"the state is at generation {result['generation']}"
+    headings = ("GATEWAY", "STATUS", "MODE", "GENERATION", "VERSION", "RELEASE", "SEEN")
+    yield from listing(headings, rows, "no gateways with a shared state are reporting", len(rows))
+    for name in result["unheard"]:
         yield f"{name} is registered as a remote gateway but is not reporting"
-    for name, one in gateways.items():
-        if tenants := one.get("tenants"):
+    for name, gateway in gateways.items():
+        if tenants := gateway.get("tenants"):
             yield f"{name} is a remote gateway for {', '.join(tenants)}"
-        for refusal in one["refused"]:
+        for refusal in gateway["refused"]:
             yield f"{name} rejected generation {refusal['generation']}: {refusal['reason']}"
-            yield from beside("  ", refusal["detail"])
+            yield from with_label("  ", refusal["detail"])
 
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     actions={"list": action("list gateways and the changes they have applied", run=_list)},
 )
 
 REMOTE_GATEWAYS = Command(
     epilog=REMOTE_EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     actions={
         "list": action("list registered remote gateways, running or not", run=_list_remote),
         "create": action(
-            "register a remote gateway and print its token", *_members(required=True), run=_add
+            "register a remote gateway and print its token", *_registration_arguments(required=True), run=_add
         ),
         "set": action(
             "change a remote gateway's tenants or client certificate",
-            *_members(required=False),
+            *_registration_arguments(required=False),
             run=_set,
         ),
         "rotate": action("issue a new token for a remote gateway", _GATEWAY, run=_rotate),

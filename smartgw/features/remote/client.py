@@ -9,25 +9,25 @@ from typing import Final
 
 import aiohttp
 
-from smartgw.base.http_client import GivenAddresses
+from smartgw.base.http_client import DelegatingResolver
 from smartgw.base.settings.core import Settings
-from smartgw.features.remote.certificate_proof import PROOF_FIELD, CertificateProver
+from smartgw.features.remote.certificate_proof import PROOF_HEADER, CertificateProver
 from smartgw.features.remote.records import token_digest
-from smartgw.state.disk.bundle import BUNDLE, GENERATION_FIELD, POLL_SECONDS
+from smartgw.state.disk.bundle import BUNDLE, GENERATION_HEADER, POLL_SECONDS
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 
-_POLL: Final = aiohttp.ClientTimeout(total=600, connect=5, sock_read=POLL_SECONDS + 10)
-_REPORT: Final = aiohttp.ClientTimeout(total=5)
-_MAX_ERROR: Final = 4096
+_POLL_TIMEOUT: Final = aiohttp.ClientTimeout(total=600, connect=5, sock_read=POLL_SECONDS + 10)
+_REPORT_TIMEOUT: Final = aiohttp.ClientTimeout(total=5)
+_MAX_ERROR_BYTES: Final = 4096
 
 
-class SourceAway(Exception):
+class SourceUnavailable(Exception):
     """A source did not return a usable response. The message gives the source and the cause."""
 
 
 @dataclass(frozen=True, slots=True)
-class SourceAnswer:
+class SourceResponse:
     """A source's response: a bundle or delta, or None in `data` if nothing has changed.
 
     `generation` and `age` (in seconds) describe the source's state, and are not signed.
@@ -58,7 +58,7 @@ class SourceClient:
             except (TypeError, ValueError) as error:  # TypeError means a password-protected key
                 raise OSError(f"state.cert_file {state.cert_file}: {error}") from None
             tls.load_cert_chain(state.cert_file)
-        resolver = GivenAddresses(CachingResolver().resolve)
+        resolver = DelegatingResolver(CachingResolver().resolve)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=tls, resolver=resolver),
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -71,7 +71,7 @@ class SourceClient:
         """The URL of the current source."""
         return self._urls[0].rstrip("/")
 
-    def turn(self) -> None:
+    def next_source(self) -> None:
         """Switch to the next source."""
         self._urls.append(self._urls.pop(0))
 
@@ -79,64 +79,64 @@ class SourceClient:
         """Close the connections."""
         await self._session.close()
 
-    async def poll(self, query: Mapping[str, str | int]) -> SourceAnswer:
+    async def poll(self, query: Mapping[str, str | int]) -> SourceResponse:
         """Long-poll for the next bundle. Raises SourceUnavailable."""
-        return await self._ask("bundle", query, body=None)
+        return await self._request("bundle", query, body=None)
 
     async def report(self, report: bytes) -> None:
         """Send a JSON report. Raises SourceUnavailable."""
-        await self._ask("report", {}, report)
+        await self._request("report", {}, report)
 
-    async def _ask(
-        self, what: str, query: Mapping[str, str | int], body: bytes | None
-    ) -> SourceAnswer:
+    async def _request(
+        self, endpoint: str, query: Mapping[str, str | int], body: bytes | None
+    ) -> SourceResponse:
         url = self.url
         try:
             # Read the file each time, so that rotating the token needs no restart.
             token = (await asyncio.to_thread(self._token_file.read_text)).strip()
             if not token.isascii() or not token.isprintable():
-                raise SourceAway(f"{self._token_file} must contain only the token")
-            fields = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+                raise SourceUnavailable(f"{self._token_file} must contain only the token")
+            headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
             if self._prover is not None:
-                fields[PROOF_FIELD] = self._prover.proof(token_digest(token), time.time())
+                headers[PROOF_HEADER] = self._prover.proof(token_digest(token), time.time())
             async with self._session.request(
                 "GET" if body is None else "POST",
-                f"{url}{self._path}/{what}",
+                f"{url}{self._path}/{endpoint}",
                 params=query,
                 data=body,
-                headers=fields,
-                timeout=_POLL if body is None else _REPORT,
+                headers=headers,
+                timeout=_POLL_TIMEOUT if body is None else _REPORT_TIMEOUT,
                 allow_redirects=False,
             ) as response:
                 if response.status not in (200, 204, 304):
-                    raise SourceAway(f"{url} {await _refusal(response)}")
-                data = await _content(response, BUNDLE.most) if response.status == 200 else None
-                return SourceAnswer(
-                    data, _number(response, GENERATION_FIELD), _number(response, "Age")
+                    raise SourceUnavailable(f"{url} {await _error_message(response)}")
+                data = await _read_body(response, BUNDLE.max_bytes) if response.status == 200 else None
+                return SourceResponse(
+                    data, _int_header(response, GENERATION_HEADER), _int_header(response, "Age")
                 )
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            why = str(error) if isinstance(error, OSError) else ""
-            raise SourceAway(f"{url}: {why or type(error).__name__}") from None
+            reason = str(error) if isinstance(error, OSError) else ""
+            raise SourceUnavailable(f"{url}: {reason or type(error).__name__}") from None
 
 
-async def _content(response: aiohttp.ClientResponse, most: int) -> bytes:
+async def _read_body(response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
     """Read the body, stopping once it exceeds `max_bytes`."""
     data = bytearray()
-    while len(data) <= most and (part := await response.content.readany()):
+    while len(data) <= max_bytes and (part := await response.content.readany()):
         data += part
     return bytes(data)
 
 
-def _number(response: aiohttp.ClientResponse, name: str) -> int:
+def _int_header(response: aiohttp.ClientResponse, name: str) -> int:
     text = response.headers.get(name, "")
     return int(text) if text.isdecimal() and len(text) < 16 else 0
 
 
-async def _refusal(response: aiohttp.ClientResponse) -> str:
+async def _error_message(response: aiohttp.ClientResponse) -> str:
     if response.status == 401:
         return "rejected this gateway's ID, token or certificate"
     try:
-        error = parse_object(await _content(response, _MAX_ERROR)).get("error")
+        error = parse_object(await _read_body(response, _MAX_ERROR_BYTES)).get("error")
     except ValueError:
         error = None
     message = f": {str(error.get('message'))[:200]!a}" if isinstance(error, dict) else ""

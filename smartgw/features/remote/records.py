@@ -20,7 +20,7 @@ _Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 
 @dataclass(frozen=True, slots=True)
-class GatewayApart:
+class RemoteGateway:
     """The registration of a remote gateway.
 
     Attributes:
@@ -56,7 +56,7 @@ class GatewayApart:
         is_old = now < self.until and hmac.compare_digest(digest, self.before or "")
         return is_old or hmac.compare_digest(digest, self.digest)
 
-    def rotated(self, digest: str, now: float) -> "GatewayApart":
+    def rotated(self, digest: str, now: float) -> "RemoteGateway":
         """Return a copy with a new token. During a rotation, this replaces the unused new token."""
         if now < self.until:
             return replace(self, digest=digest)
@@ -73,13 +73,13 @@ def gateway_key(gateway: str) -> str:
     return f"{GATEWAYS}.{gateway}"
 
 
-_GATEWAY: Final = Codec(GatewayApart)
+_GATEWAY: Final = Codec(RemoteGateway)
 
 
 KINDS: Final = (
     Kind(
         prefix=GATEWAYS,
-        model=GatewayApart,
+        model=RemoteGateway,
         key=attrgetter("key"),
         read=_GATEWAY.load,
         write=_GATEWAY.dump,

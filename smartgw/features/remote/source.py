@@ -29,27 +29,27 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.keys.records import KEYS
 from smartgw.features.rollouts.records import keys_for
 from smartgw.features.tenants.records import TENANTS
-from smartgw.state.desired import Desired, Skipped, value_of
+from smartgw.state.desired import ConfigState, Skipped, bundle_value
 from smartgw.state.disk.bundle import (
     BUNDLE,
-    DIFFERENCE,
+    DELTA_FORMAT,
     BundleHead,
     BundleScope,
     Checksums,
     write_bundle,
 )
-from smartgw.state.disk.cache import in_slices
+from smartgw.state.disk.cache import yielding_gil
 from smartgw.state.kinds import encode, key_of, kind_at, kind_of
 from smartgw_hosts.protocol.enrollment import Enrollment, allows
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.strict_json import parse_object
 
-_OF_TENANTS: Final = frozenset((APPS, KEYS, SECRETS, TENANTS))
+_TENANT_KINDS: Final = frozenset((APPS, KEYS, SECRETS, TENANTS))
 _PLATFORM_PARENT: Final = app_key_of_rules(rules_key(PLATFORM))
-_OF_HOSTS: Final = frozenset((ENROLLMENTS, TOKENS))
+_HOST_KINDS: Final = frozenset((ENROLLMENTS, TOKENS))
 
 
-class Portion:
+class StateSubset:
     """The subset of the state for some tenants in a cluster, as `values` and `checksums`."""
 
     def __init__(self, cluster: str, tenants: Collection[str]) -> None:
@@ -57,33 +57,33 @@ class Portion:
         self.checksums = Checksums()
         self._cluster = cluster
         self._tenants = frozenset(tenants)
-        self._desired = Desired()
+        self._desired = ConfigState()
         self._apps: set[str] = set()
-        self._with_app: defaultdict[str, set[str]] = defaultdict(set)
+        self._dependents: defaultdict[str, set[str]] = defaultdict(set)
         self._host_keys: set[str] = set()
         self._matches: dict[str, str | None] = {}
         self._enrollments: dict[str, bytes] = {}
         self._derived: dict[str, bytes | None] = {}
 
-    def follow(self, desired: Desired) -> None:
+    def update(self, desired: ConfigState) -> None:
         """Update the subset incrementally to match the given state."""
-        keys = set(desired.records.differing(self._desired.records))
+        keys = set(desired.records.changed_keys(self._desired.records))
         before, self._desired = self._desired, desired
-        moved = self._follow_apps(before, keys)
-        keys.update(map(app_key, desired.index(DEPLOYED).differing(before.index(DEPLOYED))))
-        hosts = {key for key in keys if kind_of(key) in _OF_HOSTS}
+        moved = self._update_apps(before, keys)
+        keys.update(map(app_key, desired.index(DEPLOYED).changed_keys(before.index(DEPLOYED))))
+        hosts = {key for key in keys if kind_of(key) in _HOST_KINDS}
         if hosts or moved:
             self._host_keys = {key for key in self._host_keys | hosts if key in desired.records}
-            self._follow_hosts(moved & self._apps)
-        keys |= self._follow_dependents(keys)
+            self._update_hosts(moved & self._apps)
+        keys |= self._update_dependents(keys)
         # Global plugins also run on remote gateways, and need their secrets.
         copied = (*secret_keys_of(desired, PLATFORM).values(), *keys_for(desired, self._tenants))
-        derived = {key: value_of(desired.records.get(key)) for key in copied} | self._enrollments
-        wanted = {key: self._value(key) if self._has(key) else None for key in keys}
-        wanted |= dict.fromkeys(self._derived) | derived
+        derived = {key: bundle_value(desired.records.get(key)) for key in copied} | self._enrollments
+        new_values = {key: self._value(key) if self._includes(key) else None for key in keys}
+        new_values |= dict.fromkeys(self._derived) | derived
         self._derived = derived
-        changed = {key: value for key, value in wanted.items() if self.values.get(key) != value}
-        self.checksums = self.checksums.changed(changed)
+        changed = {key: value for key, value in new_values.items() if self.values.get(key) != value}
+        self.checksums = self.checksums.with_changes(changed)
         for key, value in changed.items():
             if value is None:
                 del self.values[key]
@@ -95,14 +95,14 @@ class Portion:
         if isinstance(record, App) and is_catalog_only(self._desired, record.app_id):
             # The catalog that makes the app internal may belong to a tenant outside this subset.
             return encode(record.as_internal())
-        return value_of(self._desired.records.get(key))
+        return bundle_value(self._desired.records.get(key))
 
-    def _has(self, key: str) -> bool:
+    def _includes(self, key: str) -> bool:
         if (app := kind_at(key).parent(key)) is not None:
-            return app == _PLATFORM_PARENT or self._has(app)
-        return kind_of(key) in _OF_TENANTS and _tenant(self._desired, key) in self._tenants
+            return app == _PLATFORM_PARENT or self._includes(app)
+        return kind_of(key) in _TENANT_KINDS and _tenant(self._desired, key) in self._tenants
 
-    def _follow_apps(self, before: Desired, keys: Iterable[str]) -> set[str]:
+    def _update_apps(self, before: ConfigState, keys: Iterable[str]) -> set[str]:
         """Return the apps that have entered or left the subset."""
         apps = (self._desired.record(key) or before.record(key) for key in keys)
         moved = {
@@ -115,25 +115,25 @@ class Portion:
         self._apps ^= moved
         return moved
 
-    def _follow_dependents(self, keys: Collection[str]) -> set[str]:
+    def _update_dependents(self, keys: Collection[str]) -> set[str]:
         """Return the keys of the records that belong to the apps in `keys`."""
         for key in keys:
             if (app := kind_at(key).parent(key)) is not None:
-                dependents = self._with_app[app]
+                dependents = self._dependents[app]
                 (dependents.add if key in self._desired.records else dependents.discard)(key)
                 if not dependents:
-                    del self._with_app[app]
-        return {dependent for key in keys for dependent in self._with_app.get(key, ())}
+                    del self._dependents[app]
+        return {dependent for key in keys for dependent in self._dependents.get(key, ())}
 
-    def _follow_hosts(self, joined: Collection[str]) -> None:
+    def _update_hosts(self, joined: Collection[str]) -> None:
         """Trim each enrollment to the patterns that match an app in the subset."""
-        enrollments = {key_of(one): one for one in self._enrolled() if one.cluster == self._cluster}
-        patterns = {pattern for one in enrollments.values() for pattern in one.apps}
+        enrollments = {key_of(enrollment): enrollment for enrollment in self._enrolled() if enrollment.cluster == self._cluster}
+        patterns = {pattern for enrollment in enrollments.values() for pattern in enrollment.apps}
         self._matches = {pattern: self._match(pattern, joined) for pattern in patterns}
         self._enrollments = {
-            key: encode(replace(one, apps=apps))
-            for key, one in enrollments.items()
-            if (apps := tuple(filter(self._matches.get, one.apps)))
+            key: encode(replace(enrollment, apps=apps))
+            for key, enrollment in enrollments.items()
+            if (apps := tuple(filter(self._matches.get, enrollment.apps)))
         }
 
     def _enrolled(self) -> Iterator[Enrollment]:
@@ -156,16 +156,16 @@ class Portion:
         return next((app for app in apps if allows((pattern,), app)), None)
 
 
-def _tenant(desired: Desired, key: str) -> str | None:
+def _tenant(desired: ConfigState, key: str) -> str | None:
     """Return a record's tenant, even for a newer format that only the recipient can read."""
-    found = desired.records.get(key)
-    if isinstance(found, Skipped) and found.newer:
-        tenant = parse_object(found.value).get("tenant", DEFAULT_TENANT)
+    entry = desired.records.get(key)
+    if isinstance(entry, Skipped) and entry.newer:
+        tenant = parse_object(entry.value).get("tenant", DEFAULT_TENANT)
         return tenant if isinstance(tenant, str) else None
     return next(iter(desired.tenants_of(desired.record(key))), None)
 
 
-_VERSIONS: Final = 8
+_MAX_VERSIONS: Final = 8
 """Versions remembered per gateway. Older ones are needed only if a response was lost
 or rejected.
 """
@@ -173,58 +173,58 @@ _IDLE_SECONDS: Final = 300.0
 """Idle time after which a gateway is forgotten, so that it may get a full bundle next time."""
 
 
-class _Served:
+class _GatewaySession:
     """One remote gateway's subset of the state, and the versions that it may have."""
 
     def __init__(self, scope: BundleScope) -> None:
-        self.asked_at = 0.0
+        self.polled_at = 0.0
         self.scope = scope
-        self._portion = Portion(scope.cluster, scope.tenants)
+        self._subset = StateSubset(scope.cluster, scope.tenants)
         self._versions: dict[str, Checksums] = {}
         # A threading lock, because a thread keeps running after its request is canceled.
-        self._one = threading.Lock()
+        self._lock = threading.Lock()
 
     def knows(self, version: str) -> bool:
         return version in self._versions
 
-    def after(self, have: str, desired: Desired, identity: Identity, anyway: bool) -> bytes | None:
-        with self._one:
-            self._portion.follow(desired)
-            checksums, values = self._portion.checksums, self._portion.values
+    def build_update(self, have: str, desired: ConfigState, identity: Identity, force: bool) -> bytes | None:
+        with self._lock:
+            self._subset.update(desired)
+            checksums, values = self._subset.checksums, self._subset.values
             self._versions.pop(checksums.version, None)
             self._versions[checksums.version] = checksums
             base = self._versions.get(have)
-            if len(self._versions) > _VERSIONS:
+            if len(self._versions) > _MAX_VERSIONS:
                 del self._versions[next(iter(self._versions))]
-            if base is checksums and not anyway:
+            if base is checksums and not force:
                 return None
-            head = BundleHead(self.scope, desired.generation, time.time(), checksums.members())
-            keys = in_slices(checksums if base is None else checksums.differing(base))
-            form = BUNDLE if base is None else DIFFERENCE
-            return write_bundle(head, ((key, values.get(key)) for key in keys), identity, form)
+            head = BundleHead(self.scope, desired.generation, time.time(), checksums.header_fields())
+            keys = yielding_gil(checksums if base is None else checksums.differing_keys(base))
+            file_format = BUNDLE if base is None else DELTA_FORMAT
+            return write_bundle(head, ((key, values.get(key)) for key in keys), identity, file_format)
 
 
 class BundleSource:
     """Builds bundles and deltas for the remote gateways that polled this gateway recently."""
 
     def __init__(self) -> None:
-        self._served: dict[str, _Served] = {}
-        self._aside = BackgroundExecutor()
+        self._sessions: dict[str, _GatewaySession] = {}
+        self._executor = BackgroundExecutor()
 
-    async def after(
-        self, have: str, desired: Desired, scope: BundleScope, identity: Identity, anyway: bool
+    async def build_update(
+        self, have: str, desired: ConfigState, scope: BundleScope, identity: Identity, force: bool
     ) -> bytes | None:
         """Return the signed bundle or delta for a gateway whose version is `have` ("" if none).
 
         Returns None if that version is still current, unless `force` requests a new head.
         """
         now = time.monotonic()
-        found = self._served.pop(scope.gateway, None)
-        served = found if found is not None and found.scope == scope else _Served(scope)
-        served.asked_at = now
-        self._served[scope.gateway] = served
-        while (oldest := next(iter(self._served.values()))).asked_at < now - _IDLE_SECONDS:
-            del self._served[oldest.scope.gateway]
+        entry = self._sessions.pop(scope.gateway, None)
+        session = entry if entry is not None and entry.scope == scope else _GatewaySession(scope)
+        session.polled_at = now
+        self._sessions[scope.gateway] = session
+        while (oldest := next(iter(self._sessions.values()))).polled_at < now - _IDLE_SECONDS:
+            del self._sessions[oldest.scope.gateway]
         # Full bundles are built one at a time. Deltas are cheap, so they skip the queue.
-        run = asyncio.to_thread if served.knows(have) else self._aside.run
-        return await run(served.after, have, desired, identity, anyway)
+        run = asyncio.to_thread if session.knows(have) else self._executor.run
+        return await run(session.build_update, have, desired, identity, force)

@@ -12,7 +12,7 @@ from pydantic import BeforeValidator, Field
 from smartgw.base.rights import Right
 from smartgw.control.api.models import Error, Model, Time
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Access,
     Call,
     Endpoints,
@@ -23,17 +23,17 @@ from smartgw.control.api.operations import (
     json_pointer,
 )
 from smartgw.control.api.resources import no_state, not_stored
-from smartgw.control.api.responses import ApiError, BadBody, need, rfc3339, unknown
+from smartgw.control.api.responses import ApiError, BadBody, require_right, rfc3339, unknown
 from smartgw.control.context import Context
-from smartgw.control.health.events import named
+from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import RULE_PARTS, app_key
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.rollouts.machine import ActRefused, RolloutMachine, planned
+from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, initial_progress
 from smartgw.features.rollouts.records import (
-    FIRST,
-    MAX_KEPT,
+    FIRST_PINNED_PIECE,
+    MAX_STORED_ROLLOUTS,
     Rollout,
     RolloutState,
     WaveStatus,
@@ -41,20 +41,20 @@ from smartgw.features.rollouts.records import (
     rollout_in,
     rollouts_in,
 )
-from smartgw.features.rollouts.reports import Hearing
+from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.service import RolloutEvents, Rollouts, advance
 from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.features.rollouts.strategy import Strategy, fitted
+from smartgw.features.rollouts.strategy import Strategy, adapt_strategy
 from smartgw.features.rollouts.writes import (
     check_order,
-    check_room,
+    check_rollout_quota,
     next_id,
-    opening,
+    initial_records,
     split,
     written_by,
 )
-from smartgw.state.desired import Desired, StateChange
-from smartgw.state.interface import ChangePlan, Committed, DurableState, StateUnavailable
+from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.interface import ChangePlan, Committed, StateStore, StateUnavailable
 from smartgw.state.kinds import kind_of, path_of
 
 RolloutWrite = Annotated[
@@ -115,7 +115,7 @@ class RolloutGateway(Model):
     )
 
 
-class SideTraffic(Model):
+class VariantTraffic(Model):
     """The requests for the changed apps under one set of rules."""
 
     requests: int = Field(examples=[1200])
@@ -128,8 +128,8 @@ class SideTraffic(Model):
 class RolloutTraffic(Model):
     """Request counts across all gateways since the current wave started."""
 
-    new: SideTraffic
-    old: SideTraffic
+    new: VariantTraffic
+    old: VariantTraffic
 
 
 class RolloutView(RolloutSummary):
@@ -157,16 +157,16 @@ class RolloutList(Model):
     rollouts: list[RolloutSummary]
 
 
-_NAMED: Final = 20
+_MAX_STORED_KEYS: Final = 20
 """Maximum number of record keys stored in a rollout's head."""
 _GATEWAY: Final = re.compile(r"^\S+/\S+")
-_SHOWN = ResponseSpec(200, "The rollout.", RolloutView)
-_MISSING = ResponseSpec(404, "There is no such rollout.", Error)
-_REFUSED = ResponseSpec(409, "The action is not valid in the rollout's current state.", Error)
-_AWAY = ResponseSpec(503, "The shared state is unavailable.", Error)
+_ROLLOUT_RESPONSE = ResponseSpec(200, "The rollout.", RolloutView)
+_NOT_FOUND_RESPONSE = ResponseSpec(404, "There is no such rollout.", Error)
+_CONFLICT_RESPONSE = ResponseSpec(409, "The action is not valid in the rollout's current state.", Error)
+_UNAVAILABLE_RESPONSE = ResponseSpec(503, "The shared state is unavailable.", Error)
 
 
-class PromotedWave(Model):
+class PromoteQuery(Model):
     """Query parameters that make a promotion idempotent."""
 
     wave: int = Field(
@@ -178,7 +178,7 @@ class PromotedWave(Model):
     )
 
 
-class GoneGateway(Model):
+class RemoveGatewayQuery(Model):
     """Query parameters for removing a permanently unavailable gateway."""
 
     gateway: str = Field(
@@ -189,7 +189,7 @@ class GoneGateway(Model):
     )
 
 
-_ACTS: Final = {
+_ACTION_DESCRIPTIONS: Final = {
     "approve": "Each caller counts once. The author's own approval fails with 409 `self_approval`.",
     "start": "Starts the first wave. Fails with 409 `not_approved` if approvals are missing.",
     "promote": "Starts the next wave. Fails with 409 `wave_in_progress` unless it is paused.",
@@ -198,7 +198,7 @@ _ACTS: Final = {
     ),
     "abort": "Reverts all gateways to the old rules and discards the change.",
 }
-_NEXT: Final = {
+_ACTIONS_BY_STATE: Final = {
     RolloutState.WAITING: ["start", "abort"],
     RolloutState.RUNNING: ["abort"],
     RolloutState.PAUSED: ["promote", "abort"],
@@ -206,19 +206,19 @@ _NEXT: Final = {
 }
 
 
-def _operation(act: str) -> Operation:
+def _operation(action: str) -> Operation:
     return Operation(
-        f"{act}_rollout",
+        f"{action}_rollout",
         "POST",
-        f"/api/v3/rollouts/{{rollout_id}}/{act}",
-        f"{act.capitalize()} a rollout",
-        f"{_ACTS[act]} Fails with 409 `rollout_finished` if the rollout has finished.",
+        f"/api/v3/rollouts/{{rollout_id}}/{action}",
+        f"{action.capitalize()} a rollout",
+        f"{_ACTION_DESCRIPTIONS[action]} Fails with 409 `rollout_finished` if the rollout has finished.",
         "changes",
         Access.SERVICE,
-        (_SHOWN, _MISSING, _REFUSED, _AWAY),
-        query=PromotedWave if act == "promote" else None,
-        right=Right.APPROVE if act == "approve" else Right.ROLLOUT,
-        about=About.TENANTS,
+        (_ROLLOUT_RESPONSE, _NOT_FOUND_RESPONSE, _CONFLICT_RESPONSE, _UNAVAILABLE_RESPONSE),
+        query=PromoteQuery if action == "promote" else None,
+        right=Right.APPROVE if action == "approve" else Right.ROLLOUT,
+        about=OperationScope.TENANTS,
     )
 
 
@@ -229,7 +229,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         self._gateway = gateway
         self._service = service
         self._audit = gateway.audit
-        self.bounds += tuple((_operation(act), partial(self._act, act)) for act in _ACTS)
+        self.bounds += tuple((_operation(action), partial(self._handle_action, action)) for action in _ACTION_DESCRIPTIONS)
 
     async def open(
         self, call: Call, plan: ChangePlan, strategy: Strategy, note: str, *, dry_run: bool
@@ -239,18 +239,18 @@ class RolloutsApi(Endpoints, tag="changes"):
         Returns the entire change and the rollout, which is None if nothing is left to roll out.
         Raises BadBody and the errors of `StateStore.commit`.
         """
-        need(call.service.rights, Right.ROLLOUT)
-        durable, rollouts = self._parts()
+        require_right(call.service.rights, Right.ROLLOUT)
+        durable, rollouts = self._store_and_service()
         self._gateway.heartbeat.report_now()  # this gateway may not have reported its drain yet
-        least = max(strategy.approvals, self._gateway.settings.section(RolloutsConfig).approvals)
-        strategy = strategy.model_copy(update={"approvals": least})
+        required_approvals = max(strategy.approvals, self._gateway.settings.section(RolloutsConfig).approvals)
+        strategy = strategy.model_copy(update={"approvals": required_approvals})
         limited_to = call.service.rights.tenants
-        made: Rollout | None = None
+        created: Rollout | None = None
 
-        def pin(desired: Desired) -> StateChange:
-            nonlocal made
-            made = None
-            change = desired.differing(plan(desired))
+        def pin(desired: ConfigState) -> StateChange:
+            nonlocal created
+            created = None
+            change = desired.effective_change(plan(desired))
             # Check again in the write that pins the change, or concurrent rollouts could together
             # exceed a quota.
             for check in durable.checks:
@@ -261,43 +261,43 @@ class RolloutsApi(Endpoints, tag="changes"):
             check_order(desired, facts, rest)
             _check_domains(desired, facts)
             tenants = _tenants(desired, rest)
-            gateways = rollouts.hearing.present(tenants, time.monotonic())
+            gateways = rollouts.tracker.eligible_gateways(tenants, time.monotonic())
             _check_waves(strategy, gateways)
-            if call.sees(None):
+            if call.can_access(None):
                 # A tenant may run a remote gateway, which must not fail the operator's rollout.
-                members = {*rollouts.hearing.present(None, time.monotonic()), *_named(strategy)}
+                members = {*rollouts.tracker.eligible_gateways(None, time.monotonic()), *_named_gateways(strategy)}
                 gateways = [name for name in gateways if name in members]
             rollout_id, now = next_id(desired), time.time()
             keys = [key for key in rest if kind_of(key) != RULE_PARTS]
-            chosen = fitted(strategy, gateways)
-            made = Rollout(
+            chosen = adapt_strategy(strategy, gateways)
+            created = Rollout(
                 id=rollout_id,
                 created=now,
                 strategy=chosen,
-                progress=planned(rollout_id, chosen, gateways, desired.generation, now),
+                progress=initial_progress(rollout_id, chosen, gateways, desired.generation, now),
                 author=call.service.subject,
                 author_tenants=None if limited_to is None else tuple(sorted(limited_to)),
                 request_id=call.request_id,
                 note=note,
                 tenants=tenants,
-                by_operator=call.sees(None),
-                keys=tuple(keys[:_NAMED]),
+                by_operator=call.can_access(None),
+                keys=tuple(keys[:_MAX_STORED_KEYS]),
                 records=len(keys),
             )
-            if not call.sees(None):
-                check_room(desired, tenants or ())
-            return {**facts, **opening(desired, made, rest)}
+            if not call.can_access(None):
+                check_rollout_quota(desired, tenants or ())
+            return {**facts, **initial_records(desired, created, rest)}
 
         with written_by():
             # Don't start a rollout whose change could not be stored on completion.
-            whole = await durable.commit(plan, dry_run=True)
+            preview = await durable.commit(plan, dry_run=True)
             if rollouts.lease is not None and not dry_run:
                 await rollouts.lease.claim()  # fail early if no leader can be elected
             stored = await durable.commit(pin, dry_run=dry_run)
-        shown = None if made is None or dry_run else self._view(call, made)
-        return Committed(stored.generation, whole.before, whole.change), shown
+        view = None if created is None or dry_run else self._view(call, created)
+        return Committed(stored.generation, preview.before, preview.change), view
 
-    def at_once(self, committed: Committed) -> list[str]:
+    def immediate_warnings(self, committed: Committed) -> list[str]:
         """Return a warning for each record with settings that bypass the rollout."""
         facts, _ = self._split(committed.before, committed.change)
         return [
@@ -309,29 +309,29 @@ class RolloutsApi(Endpoints, tag="changes"):
             if not is_inventory(key)
         ]
 
-    def _split(self, desired: Desired, change: StateChange) -> tuple[StateChange, StateChange]:
+    def _split(self, desired: ConfigState, change: StateChange) -> tuple[StateChange, StateChange]:
         return split(desired, change, announced=self._gateway.settings.apps == "announced")
 
     @endpoint(
         "GET",
         "/api/v3/rollouts",
         ResponseSpec(200, "The rollouts.", RolloutList),
-        _AWAY,
+        _UNAVAILABLE_RESPONSE,
         description=(
-            f"Returns the rollouts in progress and the last {MAX_KEPT}. To create one, apply a "
+            f"Returns the rollouts in progress and the last {MAX_STORED_ROLLOUTS}. To create one, apply a "
             "change with `rollout`."
         ),
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def list_rollouts(self, call: Call) -> Reply:
         """List rollouts."""
-        call.need()
-        durable, rollouts = self._parts()
-        desired = durable.desired
-        seen = (one for one in rollouts_in(desired) if _sees(call, one))
-        return Reply({"rollouts": [_summary(call, one, desired, rollouts.hearing) for one in seen]})
+        call.require_right()
+        durable, rollouts = self._store_and_service()
+        desired = durable.state
+        visible = (item for item in rollouts_in(desired) if _is_visible(call, item))
+        return Reply({"rollouts": [_summary(call, item, desired, rollouts.tracker) for item in visible]})
 
-    @endpoint("GET", "/api/v3/rollouts/{rollout_id}", _SHOWN, _MISSING, _AWAY, about=About.TENANTS)
+    @endpoint("GET", "/api/v3/rollouts/{rollout_id}", _ROLLOUT_RESPONSE, _NOT_FOUND_RESPONSE, _UNAVAILABLE_RESPONSE, about=OperationScope.TENANTS)
     async def get_rollout(self, call: Call) -> Reply:
         """Get a rollout.
 
@@ -341,25 +341,25 @@ class RolloutsApi(Endpoints, tag="changes"):
             return Reply(self._view(call, self._find(call)))
         # Another gateway may have just created it.
         with contextlib.suppress(StateUnavailable):
-            await self._parts()[0].look()
+            await self._store_and_service()[0].sync()
         return Reply(self._view(call, self._find(call)))
 
-    async def _act(self, act: str, call: Call) -> Reply:
-        def do(machine: RolloutMachine, rollout: Rollout) -> None:
-            machine.act(act, call.service.subject, rollout.author)
+    async def _handle_action(self, action: str, call: Call) -> Reply:
+        def apply_action(machine: RolloutMachine, rollout: Rollout) -> None:
+            machine.perform(action, call.service.subject, rollout.author)
             if call.query is not None and call.query.wave not in (0, rollout.progress.wave):
-                raise ActRefused("wave_in_progress", f"the current wave is {rollout.progress.wave}")
+                raise ActionRejected("wave_in_progress", f"the current wave is {rollout.progress.wave}")
 
-        return await self._steer(call, act, do)
+        return await self._run_action(call, action, apply_action)
 
     @endpoint(
         "POST",
         "/api/v3/rollouts/{rollout_id}/remove",
-        _SHOWN,
-        _MISSING,
-        _REFUSED,
-        _AWAY,
-        query=GoneGateway,
+        _ROLLOUT_RESPONSE,
+        _NOT_FOUND_RESPONSE,
+        _CONFLICT_RESPONSE,
+        _UNAVAILABLE_RESPONSE,
+        query=RemoveGatewayQuery,
         right=Right.ROLLOUT,
     )
     async def remove_from_rollout(self, call: Call) -> Reply:
@@ -369,51 +369,51 @@ class RolloutsApi(Endpoints, tag="changes"):
         or for `ack_timeout` if that is shorter. If the gateway returns, it joins the last wave.
         """
 
-        def do(machine: RolloutMachine, rollout: Rollout) -> None:
-            self._parts()[1].hearing.remove(machine, rollout, call.query.gateway, time.monotonic())
+        def apply_action(machine: RolloutMachine, rollout: Rollout) -> None:
+            self._store_and_service()[1].tracker.remove(machine, rollout, call.query.gateway, time.monotonic())
 
-        return await self._steer(call, "remove", do, removed=call.query.gateway)
+        return await self._run_action(call, "remove", apply_action, removed=call.query.gateway)
 
-    async def _steer(self, call: Call, act: str, do: RolloutEvents, **about: str) -> Reply:
-        durable, _ = self._parts()
+    async def _run_action(self, call: Call, action: str, apply_action: RolloutEvents, **details: str) -> Reply:
+        durable, _ = self._store_and_service()
         try:
-            await durable.look()
+            await durable.sync()
             before = self._find(call)
-            after = await advance(durable, before.id, do) or before
-        except ActRefused as refused:
-            raise ApiError(409, refused.reason, str(refused)) from None
+            after = await advance(durable, before.id, apply_action) or before
+        except ActionRejected as rejection:
+            raise ApiError(409, rejection.reason, str(rejection)) from None
         except StateUnavailable as error:
             raise not_stored(error) from None
         if after != before:
-            members = {"state", "wave", "approved_by"}
-            told = (
-                one.progress.model_dump(mode="json", include=members) for one in (before, after)
+            fields = {"state", "wave", "approved_by"}
+            snapshots = (
+                item.progress.model_dump(mode="json", include=fields) for item in (before, after)
             )
-            subject = {"rollout": after.id, **about}
-            await self._audit.note(call.service, call.request_id, f"rollout.{act}", subject, *told)
+            subject = {"rollout": after.id, **details}
+            await self._audit.record(call.service, call.request_id, f"rollout.{action}", subject, *snapshots)
         return Reply(self._view(call, after))
 
     def _find(self, call: Call) -> Rollout:
         rollout_id = call.path["rollout_id"]
-        rollout = rollout_in(self._parts()[0].desired, rollout_id)
+        rollout = rollout_in(self._store_and_service()[0].state, rollout_id)
         if rollout is not None and rollout.tenants is None:
             call.allow(None)
-        if rollout is None or not _sees(call, rollout):
+        if rollout is None or not _is_visible(call, rollout):
             raise unknown("rollout", rollout_id)
-        call.need()
+        call.require_right()
         return rollout
 
     def _view(self, call: Call, rollout: Rollout) -> dict[str, Any]:
         """Return a rollout as `RolloutView`. A tenant sees only its own remote gateways."""
-        (durable, rollouts), progress = self._parts(), rollout.progress
-        hearing, platform = rollouts.hearing, call.sees(None)
-        said, (new, old) = hearing.said(rollout), hearing.traffic(rollout)
-        compared = progress.wave and progress.state in _NEXT
-        over = not generation_of(durable.desired, rollout.id, FIRST)
-        own = {
+        (durable, rollouts), progress = self._store_and_service(), rollout.progress
+        tracker, platform = rollouts.tracker, call.can_access(None)
+        reports, (new, old) = tracker.step_reports(rollout), tracker.traffic(rollout)
+        has_both_variants = progress.wave and progress.state in _ACTIONS_BY_STATE
+        is_finished = not generation_of(durable.state, rollout.id, FIRST_PINNED_PIECE)
+        visible_gateways = {
             name
-            for name, tenants in hearing.remote_gateways().items()
-            if all(map(call.sees, tenants))
+            for name, tenants in tracker.remote_gateways().items()
+            if all(map(call.can_access, tenants))
         }
         gateways = [
             {
@@ -421,59 +421,59 @@ class RolloutsApi(Endpoints, tag="changes"):
                 "wave": member.shares.count(0),
                 "callers": progress.share(name),
                 "status": member.answer,
-                "error": said[name].refusal if name in said else "",
+                "error": reports[name].refusal if name in reports else "",
             }
             for name, member in sorted(progress.members.items(), key=lambda m: m[1].shares.count(0))
-            if platform or name in own
+            if platform or name in visible_gateways
         ]
         traffic = {
             "new": {"requests": new.requests, "errors": new.wrong},
             "old": {"requests": old.requests, "errors": old.wrong},
         }
         return {
-            **_summary(call, rollout, durable.desired, hearing),
+            **_summary(call, rollout, durable.state, tracker),
             "strategy": rollout.strategy.model_dump(),
             "approved_by": progress.approved_by,
-            "leader": hearing.leader(time.monotonic()) if platform and not over else None,
+            "leader": tracker.leader(time.monotonic()) if platform and not is_finished else None,
             "gateways": gateways,
             "hidden_gateways": len(progress.members) - len(gateways),
-            "traffic": traffic if compared else None,
+            "traffic": traffic if has_both_variants else None,
         }
 
-    def _parts(self) -> tuple[DurableState, Rollouts]:
-        durable, rollouts = self._gateway.durable, self._service()
+    def _store_and_service(self) -> tuple[StateStore, Rollouts]:
+        durable, rollouts = self._gateway.store, self._service()
         if durable is None or rollouts is None:
             raise no_state()
         return durable, rollouts
 
 
-def _summary(call: Call, rollout: Rollout, desired: Desired, hearing: Hearing) -> dict[str, Any]:
+def _summary(call: Call, rollout: Rollout, desired: ConfigState, tracker: ReportTracker) -> dict[str, Any]:
     """Return a rollout as `RolloutSummary`."""
     progress = rollout.progress
-    state, acts = progress.state, _NEXT.get(progress.state, [])
+    state, actions = progress.state, _ACTIONS_BY_STATE.get(progress.state, [])
     if state is RolloutState.WAITING and len(progress.approved_by) < rollout.strategy.approvals:
-        acts = ["approve", "abort"]
-    if state is RolloutState.COMPLETE and generation_of(desired, rollout.id, FIRST):
+        actions = ["approve", "abort"]
+    if state is RolloutState.COMPLETE and generation_of(desired, rollout.id, FIRST_PINNED_PIECE):
         state = RolloutState.RUNNING  # until its records are stored
-    why = progress.why if call.sees(None) else _GATEWAY.sub("a gateway", progress.why)
+    reason = progress.why if call.can_access(None) else _GATEWAY.sub("a gateway", progress.why)
     return {
         "id": rollout.id,
         "state": state,
         "wave": progress.wave,
         "waves": progress.waves,
         "generation": rollout.stored_as or progress.generation,
-        "reason": why or hearing.why_not_promoted(rollout, time.time()),
+        "reason": reason or tracker.why_not_promoted(rollout, time.time()),
         "records": [*map(path_of, rollout.keys)],
         "record_count": rollout.records,
         "author": rollout.author,
         "note": rollout.note,
         "created_at": rfc3339(rollout.created),
         "changed_at": rfc3339(progress.since),
-        "actions": acts,
+        "actions": actions,
     }
 
 
-def _check_domains(desired: Desired, facts: StateChange) -> None:
+def _check_domains(desired: ConfigState, facts: StateChange) -> None:
     """Raise BadBody for a domain of an app that exists only once the rollout is complete."""
     for claim in facts.values():
         if not isinstance(claim, DomainClaim):
@@ -489,30 +489,30 @@ def _check_domains(desired: Desired, facts: StateChange) -> None:
 def _check_waves(strategy: Strategy, gateways: list[str]) -> None:
     """Raise BadBody for an unknown gateway, whose wave would otherwise be skipped silently."""
     for number, wave in enumerate(strategy.waves or ()):
-        if isinstance(wave.gateways, list) and (others := {*wave.gateways} - {*gateways}):
+        if isinstance(wave.gateways, list) and (unknown_names := {*wave.gateways} - {*gateways}):
             message = (
-                f"{named(others)}: unknown gateway; use CLUSTER/GATEWAY as listed by smartgw "
+                f"{summarize_names(unknown_names)}: unknown gateway; use CLUSTER/GATEWAY as listed by smartgw "
                 "gateways"
             )
             raise BadBody((f"/rollout/waves/{number}/gateways", message))
 
 
-def _named(strategy: Strategy) -> list[str]:
+def _named_gateways(strategy: Strategy) -> list[str]:
     """Return the gateways that the waves of a strategy name explicitly."""
     lists = (wave.gateways for wave in strategy.waves or () if isinstance(wave.gateways, list))
     return [name for names in lists for name in names]
 
 
-def _tenants(desired: Desired, change: StateChange) -> tuple[str, ...] | None:
+def _tenants(desired: ConfigState, change: StateChange) -> tuple[str, ...] | None:
     """Return the tenants whose records change, or None if any record is the platform's."""
     owners = [
         state.tenants_of(record)
-        for state in (desired, desired.after(change)[0])
+        for state in (desired, desired.with_change(change)[0])
         for key in change
         if (record := state.record(key)) is not None
     ]
-    return tuple(sorted({name for some in owners for name in some})) if all(owners) else None
+    return tuple(sorted({name for tenants in owners for name in tenants})) if all(owners) else None
 
 
-def _sees(call: Call, rollout: Rollout) -> bool:
-    return all(map(call.sees, rollout.tenants or (None,)))
+def _is_visible(call: Call, rollout: Rollout) -> bool:
+    return all(map(call.can_access, rollout.tenants or (None,)))

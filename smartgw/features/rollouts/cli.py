@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from smartgw.cli import progress
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     action,
     connect,
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, duration, listing, plural, print_result, show
-from smartgw.cli.parser import Command, argument, between
+from smartgw.cli.output import with_label, duration, listing, plural, print_result, print_lines
+from smartgw.cli.parser import Command, argument, int_in_range
 
 EXAMPLES = f"""\
 Create a rollout with `smartgw apply FILE --rollout canary`. It pauses after each wave, and rolls
@@ -26,7 +26,7 @@ back automatically if a gateway rejects the change or too many requests fail.
 Actions that change a rollout wait for the gateways to respond, and exit with 1 if the rollout has
 failed. Ctrl-C stops waiting but does not stop the rollout.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw rollouts
   smartgw rollouts show r-12 --watch
@@ -48,7 +48,7 @@ ROLLOUT_OPTIONS: Final = (
     argument(
         "--promote-after",
         metavar="SECONDS",
-        type=between(0, 2_592_000),
+        type=int_in_range(0, 2_592_000),
         help=(
             "promote each wave automatically after this delay, once it has served enough "
             "requests, and wait for the rollout to end"
@@ -57,7 +57,7 @@ ROLLOUT_OPTIONS: Final = (
     argument(
         "--min-requests",
         metavar="N",
-        type=between(1, 10**9),
+        type=int_in_range(1, 10**9),
         help="requests that a wave must serve before it is evaluated or promoted (default: 200)",
     ),
     argument("--no-start", action="store_true", help="create the rollout without starting it"),
@@ -67,76 +67,76 @@ _PATH: Final = "/api/v3/rollouts"
 _ENDED: Final = ("complete", "rolled_back", "stopped")
 _FAILED: Final = ("rolling_back", "rolled_back", "stopped")
 _POLL_SECONDS: Final = 0.3
-_AWAY_SECONDS: Final = 30.0
+_UNREACHABLE_TIMEOUT: Final = 30.0
 """How long to tolerate an unreachable gateway, which may restart during the rollout."""
 
-Shown = Mapping[str, Any]
+JsonObject = Mapping[str, Any]
 
 
 def run(args: argparse.Namespace) -> int:
     api = connect(args)
     if args.action == "list":
-        found = api.get(_PATH)
-        return print_result(args, found, _table(found["rollouts"]))
-    act = None if args.action == "show" else args.action
-    if act == "exclude":
-        act = f"remove?gateway={segment(args.gateway)}"
-    rollout = _ask(api, args.id, act)
-    waits = args.watch or act is not None
-    if waits:
-        rollout = _follow(api, rollout, to_the_end=args.watch)
+        result = api.get(_PATH)
+        return print_result(args, result, _table(result["rollouts"]))
+    action = None if args.action == "show" else args.action
+    if action == "exclude":
+        action = f"remove?gateway={segment(args.gateway)}"
+    rollout = _rollout_request(api, args.id, action)
+    should_wait = args.watch or action is not None
+    if should_wait:
+        rollout = _wait_for_rollout(api, rollout, until_finished=args.watch)
     return print_result(
         args,
         rollout,
         _lines(rollout),
-        failed=waits and act != "abort" and rollout["state"] in _FAILED,
+        failed=should_wait and action != "abort" and rollout["state"] in _FAILED,
     )
 
 
-def requested_rollout(args: argparse.Namespace, written: object = None) -> dict[str, Any]:
+def requested_rollout(args: argparse.Namespace, from_file: object = None) -> dict[str, Any]:
     """Return the `rollout` field for a change, if any. Options override the file's settings."""
     has_options = args.no_start or args.min_requests or args.promote_after is not None
-    if has_options and not (args.rollout or written):
+    if has_options and not (args.rollout or from_file):
         options = "--min-requests, --promote-after and --no-start"
         raise CommandError(f"{options} apply only to a rollout; add --rollout canary")
-    wanted = {"strategy": written} if isinstance(written, str) else written or {}
-    if isinstance(wanted, dict):
+    options_json = {"strategy": from_file} if isinstance(from_file, str) else from_file or {}
+    if isinstance(options_json, dict):
         if args.rollout is not None:
-            wanted = {**wanted, "strategy": args.rollout, "waves": None}
+            options_json = {**options_json, "strategy": args.rollout, "waves": None}
         if args.promote_after is not None:
-            wanted = {**wanted, "promote_after": args.promote_after}
+            options_json = {**options_json, "promote_after": args.promote_after}
         if args.min_requests is not None:
-            wanted = {**wanted, "min_requests": args.min_requests}
-    return {"rollout": wanted} if wanted else {}
+            options_json = {**options_json, "min_requests": args.min_requests}
+    return {"rollout": options_json} if options_json else {}
 
 
-def begin_rollout(args: argparse.Namespace, applied: Shown, described: Iterable[str]) -> int:
+def begin_rollout(args: argparse.Namespace, applied: JsonObject, change_lines: Iterable[str]) -> int:
     """Print a change, start its rollout unless it must wait, and return the exit code."""
     api, rollout = connect(args), applied["rollout"]
     if not args.json:
-        show((*described, ""))
+        print_lines((*change_lines, ""))
     if not args.no_start and "start" in rollout["actions"]:
-        by_itself = rollout["strategy"]["promote_after"] is not None
-        rollout = _ask(api, rollout["id"], "start")
-        rollout = _follow(api, rollout, args.wait_timeout, to_the_end=by_itself)
+        auto_promote = rollout["strategy"]["promote_after"] is not None
+        rollout = _rollout_request(api, rollout["id"], "start")
+        rollout = _wait_for_rollout(api, rollout, args.wait_timeout, until_finished=auto_promote)
     return print_result(
         args, {**applied, "rollout": rollout}, _lines(rollout), failed=rollout["state"] in _FAILED
     )
 
 
-def _ask(api: ApiClient, rollout_id: str, act: str | None = None) -> Any:
+def _rollout_request(api: ApiClient, rollout_id: str, action: str | None = None) -> Any:
     path = f"{_PATH}/{segment(rollout_id)}"
-    if act is None:
+    if action is None:
         return api.get(path)
-    return api.post(f"{path}/{act}")
+    return api.post(f"{path}/{action}")
 
 
-def _follow(api: ApiClient, rollout: Shown, most: int | None = None, *, to_the_end: bool) -> Shown:
+def _wait_for_rollout(api: ApiClient, rollout: JsonObject, timeout: int | None = None, *, until_finished: bool) -> JsonObject:
     """Poll a rollout until it settles or `timeout` seconds pass. Raises CommandError."""
-    begun = answered_at = time.monotonic()
+    started_at = last_response_at = time.monotonic()
     explained_wave = 0
     try:
-        while rollout["state"] not in _ENDED and (to_the_end or _is_busy(rollout)):
+        while rollout["state"] not in _ENDED and (until_finished or _is_busy(rollout)):
             # A pipeline has no progress line, and its log should show why it is waiting.
             if (
                 rollout["state"] == "paused"
@@ -146,79 +146,79 @@ def _follow(api: ApiClient, rollout: Shown, most: int | None = None, *, to_the_e
                 explained_wave = rollout["wave"]
                 progress.clear()
                 print(f"Rollout {rollout['id']} is waiting: {rollout['reason']}", file=sys.stderr)
-            if most is not None and time.monotonic() > begun + most:
+            if timeout is not None and time.monotonic() > started_at + timeout:
                 raise CommandError(
-                    f"stopped waiting after {most} s, but the rollout is still in progress; see: "
+                    f"stopped waiting after {timeout} s, but the rollout is still in progress; see: "
                     f"smartgw rollouts show {rollout['id']}"
                 )
             answers = [
-                one["status"] for one in rollout["gateways"] if one["status"] != "not_started"
+                gateway["status"] for gateway in rollout["gateways"] if gateway["status"] != "not_started"
             ]
             progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")
             time.sleep(_POLL_SECONDS)
             try:
-                rollout, answered_at = _ask(api, rollout["id"]), time.monotonic()
+                rollout, last_response_at = _rollout_request(api, rollout["id"]), time.monotonic()
             except CommandError:
-                if time.monotonic() > answered_at + _AWAY_SECONDS:
+                if time.monotonic() > last_response_at + _UNREACHABLE_TIMEOUT:
                     raise
     finally:
         progress.clear()
     return rollout
 
 
-def _is_busy(rollout: Shown) -> bool:
+def _is_busy(rollout: JsonObject) -> bool:
     """Return whether the rollout will advance soon without operator action."""
-    answers = {one["status"] for one in rollout["gateways"]}
-    goes_on = "pending" in answers or not answers & {"refused", "silent"}
-    return rollout["state"] == "rolling_back" or (rollout["state"] == "running" and goes_on)
+    answers = {gateway["status"] for gateway in rollout["gateways"]}
+    is_progressing = "pending" in answers or not answers & {"refused", "silent"}
+    return rollout["state"] == "rolling_back" or (rollout["state"] == "running" and is_progressing)
 
 
-def _title(rollout: Shown) -> str:
+def _title(rollout: JsonObject) -> str:
     wave = f", wave {rollout['wave']} of {rollout['waves']}" if rollout["wave"] else ""
     return f"Rollout {rollout['id']}: {rollout['state'].replace('_', ' ')}{wave}"
 
 
-def _lines(rollout: Shown) -> Iterator[str]:
+def _lines(rollout: JsonObject) -> Iterator[str]:
     """Yield a human-readable summary of a rollout: its state, gateways and next steps."""
     yield _title(rollout)
     strategy, approvers = rollout["strategy"], rollout["approved_by"]
     approvals = f"{len(approvers)} of {strategy['approvals']} {', '.join(approvers)}"
     pause = strategy["promote_after"] if rollout["state"] == "paused" else None
-    tried = f"{strategy['min_requests']:,} requests under the new rules"
+    required_traffic = f"{strategy['min_requests']:,} requests under the new rules"
     facts = {
         "reason": rollout["reason"],
         "changes": _records(rollout, 8),
         "by": ": ".join(filter(None, (rollout["author"], rollout["note"]))),
         "approvals": approvals if approvers or strategy["approvals"] else "",
-        "continues": "" if pause is None else f"automatically, after {duration(pause)} and {tried}",
+        "continues": "" if pause is None else f"automatically, after {duration(pause)} and {required_traffic}",
         **{
-            f"{side} rules": f"{count['errors']:,} of {count['requests']:,} requests failed"
-            for side, count in (rollout["traffic"] or {}).items()
+            f"{variant} rules": f"{count['errors']:,} of {count['requests']:,} requests failed"
+            for variant, count in (rollout["traffic"] or {}).items()
             if count["requests"]
         },
     }
     for name, text in facts.items():
         if text:
-            yield from beside(f"  {name:<10} ", text)
+            yield from with_label(f"  {name:<10} ", text)
     rows = [
         (
-            one["gateway"],
-            str(one["wave"]),
-            f"{one['callers']} %",
-            ": ".join(filter(None, (one["status"], one["error"]))),
+            gateway["gateway"],
+            str(gateway["wave"]),
+            f"{gateway['callers']} %",
+            ": ".join(filter(None, (gateway["status"], gateway["error"]))),
         )
-        for one in rollout["gateways"]
+        for gateway in rollout["gateways"]
     ]
     yield ""
     hidden = rollout.get("hidden_gateways", 0)
     if rows or not hidden:
-        heads = ("GATEWAY", "FROM WAVE", "CALLERS", "STATUS")
-        yield from listing(heads, rows, "no gateways remain")
+        headings = ("GATEWAY", "FROM WAVE", "CALLERS", "STATUS")
+        yield from listing(headings, rows, "no gateways remain")
     if hidden:
         yield f"Not listed: {plural(hidden, 'gateways')} operated by the platform."
-    steps = [f"smartgw rollouts {act} {rollout['id']}" for act in rollout["actions"]]
+    steps = [f"smartgw rollouts {action} {rollout['id']}" for action in rollout["actions"]]
     if steps:
-        silent = (one["gateway"] for one in rollout["gateways"] if one["status"] == "silent")
+        silent = (gateway["gateway"] for gateway in rollout["gateways"] if gateway["status"] == "silent")
         steps += (f"smartgw rollouts exclude {rollout['id']} {name}" for name in silent)
     if steps:
         yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))
@@ -226,24 +226,24 @@ def _lines(rollout: Shown) -> Iterator[str]:
         yield from ("", f"To undo it: smartgw rollback {rollout['generation']}")
 
 
-def _records(rollout: Shown, most: int) -> str:
-    more = rollout["record_count"] - most
-    return ", ".join(rollout["records"][:most]) + (f" and {more} more" if more > 0 else "")
+def _records(rollout: JsonObject, limit: int) -> str:
+    more = rollout["record_count"] - limit
+    return ", ".join(rollout["records"][:limit]) + (f" and {more} more" if more > 0 else "")
 
 
-def _table(rollouts: Sequence[Shown]) -> Iterator[str]:
+def _table(rollouts: Sequence[JsonObject]) -> Iterator[str]:
     rows = [
         (
-            one["id"],
-            one["state"],
-            f"{one['wave']} of {one['waves']}",
-            one["created_at"][:16].replace("T", " "),
-            _records(one, 1),
+            rollout["id"],
+            rollout["state"],
+            f"{rollout['wave']} of {rollout['waves']}",
+            rollout["created_at"][:16].replace("T", " "),
+            _records(rollout, 1),
         )
-        for one in rollouts
+        for rollout in rollouts
     ]
-    nothing = "no rollouts; to start one, run: smartgw apply FILE --rollout canary"
-    return listing(("ROLLOUT", "STATE", "WAVE", "CREATED (UTC)", "CHANGES"), rows, nothing)
+    empty_message = "no rollouts; to start one, run: smartgw apply FILE --rollout canary"
+    return listing(("ROLLOUT", "STATE", "WAVE", "CREATED (UTC)", "CHANGES"), rows, empty_message)
 
 
 _ROLLOUT = (
@@ -253,7 +253,7 @@ _ROLLOUT = (
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     actions={
         "list": action("list rollouts, newest first"),

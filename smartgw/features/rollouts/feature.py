@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 
 from smartgw.base.telemetry.metrics import Family
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.api.operations import Bound
+from smartgw.base.telemetry.problem import Finding
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.rollouts.api import RolloutsApi
@@ -13,7 +13,7 @@ from smartgw.features.rollouts.records import KINDS
 from smartgw.features.rollouts.service import Rollouts
 from smartgw.features.rollouts.writes import count_rollouts, pending_changes
 from smartgw.features.tenants.feature import TenantsFeature
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 
 
 class RolloutsFeature(Feature):
@@ -37,29 +37,29 @@ class RolloutsFeature(Feature):
         tenants.pending_changes = pending_changes
         tenants.count_rollouts = count_rollouts
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return self.api.bounds
 
     async def load(self) -> None:
         context = self.context
         if context.shared is not None:
             self.service = Rollouts(
-                context, context.data_plane, context.durable, context.audit.event
+                context, context.data_plane, context.store, context.audit.event
             )
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if self.service is not None:
-            self.service.follow(state, changed)
+            self.service.apply(state, changed)
 
     async def wait_applied(self) -> None:
         if self.service is not None:
-            await self.service.in_force()
+            await self.service.wait_applied()
 
     async def stop(self) -> None:
         if self.service is not None:
             await self.service.stop()
 
-    def faults(self) -> Iterable[PartFault]:
+    def findings(self) -> Iterable[Finding]:
         return () if self.service is None else self.service.faults()
 
     def metrics(self) -> Iterable[Family]:

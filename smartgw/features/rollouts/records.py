@@ -23,10 +23,10 @@ from pydantic import (
 from smartgw.base.codec import Alias, Base64, Codec
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.rights import ServiceRights
-from smartgw.features.apps.queries import apps_named
-from smartgw.features.apps.records import app_of_key, cut, ruled_app, with_facts
+from smartgw.features.apps.queries import referenced_apps
+from smartgw.features.apps.records import app_of_key, split_rules, app_of_rules_key, with_facts
 from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.kinds import Kind, claims_of, decode, encode, key_of
 
 UnixTime = Annotated[float, Field(ge=0, lt=2**36)]
@@ -44,12 +44,12 @@ class RolloutState(StrEnum):
     ROLLED_BACK = "rolled_back"
 
     @property
-    def over(self) -> bool:
+    def is_terminal(self) -> bool:
         """Whether the state is terminal."""
         return self in (RolloutState.COMPLETE, RolloutState.ROLLED_BACK)
 
     @property
-    def undone(self) -> bool:
+    def is_reverted(self) -> bool:
         """Whether gateways should revert to the old rules."""
         return self in (RolloutState.ROLLING_BACK, RolloutState.ROLLED_BACK)
 
@@ -111,21 +111,21 @@ class RolloutProgress(RolloutValue):
     why: str = ""
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_shares(self) -> Self:
         lengths = {len(member.shares) - 1 for member in self.members.values()}
         if self.wave > self.waves or lengths - {self.waves}:
             raise ValueError("must have a share for each wave")
         return self
 
     @property
-    def untried(self) -> bool:
+    def has_no_canaries(self) -> bool:
         """Whether the rollout is paused but every gateway with the change has left or failed."""
         answers = (member.answer for member in self.members.values())
         return self.state is RolloutState.PAUSED and WaveStatus.ACKED not in answers
 
     def share(self, gateway: str) -> int:
         """Return the percentage of a gateway's callers that should get the change now."""
-        if self.state.undone:
+        if self.state.is_reverted:
             return 0
         member = self.members.get(gateway)
         if member is None:
@@ -134,9 +134,9 @@ class RolloutProgress(RolloutValue):
 
 
 ROLLOUTS: Final = "rollouts"
-HEAD: Final = 0
+HEAD_PIECE: Final = 0
 """Index of the piece that holds the strategy and progress."""
-FIRST: Final = 1
+FIRST_PINNED_PIECE: Final = 1
 """Index of the first piece with pinned records. These pieces are deleted when the rollout ends."""
 
 
@@ -171,7 +171,7 @@ KINDS: Final = (
 
 
 MAX_ACTIVE: Final = 20
-MAX_KEPT: Final = 100
+MAX_STORED_ROLLOUTS: Final = 100
 """Maximum number of stored rollouts, including those in progress."""
 _MAX_BYTES: Final = 32 << 20
 """Decompression limit, large enough for the stored form of an 8 MiB change."""
@@ -236,7 +236,7 @@ class Rollout(RolloutValue):
     def piece(self, **changed: object) -> RolloutPiece:
         """Serialize the head record, optionally overriding some attributes."""
         text = self.model_copy(update=changed).model_dump_json(exclude_defaults=True)
-        return RolloutPiece(self.id, HEAD, zlib.compress(text.encode()))
+        return RolloutPiece(self.id, HEAD_PIECE, zlib.compress(text.encode()))
 
 
 class Pinned:
@@ -250,13 +250,13 @@ class Pinned:
 
     def __init__(self, change: StateChange) -> None:
         self.change = change
-        ids = (app_of_key(key) or ruled_app(key) for key in change)
+        ids = (app_of_key(key) or app_of_rules_key(key) for key in change)
         self.apps = frozenset(app_id for app_id in ids if app_id is not None)
-        alone, _ = Desired().after(change)
-        self.needs = self.apps.union(*(apps_named(alone, key) for key in change))
+        isolated_state, _ = ConfigState().with_change(change)
+        self.required_apps = self.apps.union(*(referenced_apps(isolated_state, key) for key in change))
         self.names = {name: key for key, record in change.items() for name in claims_of(record)}
 
-    def over(self, desired: Desired) -> StateChange:
+    def merged_with(self, desired: ConfigState) -> StateChange:
         """Return the change merged with each app's current state and access settings (16.3)."""
         return {
             key: record and with_facts(record, desired.record(key))
@@ -264,7 +264,7 @@ class Pinned:
         }
 
 
-def takes_part(served: Collection[str], changed: Collection[str] | None) -> bool:
+def participates(served: Collection[str], changed: Collection[str] | None) -> bool:
     """Return whether a gateway that serves some tenants participates in a rollout.
 
     A remote gateway participates only if every changed record belongs to its tenants. Otherwise, it
@@ -273,52 +273,52 @@ def takes_part(served: Collection[str], changed: Collection[str] | None) -> bool
     return not served or (changed is not None and {*changed} <= {*served})
 
 
-def keys_for(desired: Desired, tenants: Collection[str]) -> Iterator[str]:
+def keys_for(desired: ConfigState, tenants: Collection[str]) -> Iterator[str]:
     """Yield the record keys of the rollouts that a remote gateway participates in."""
-    for rollout, _ in under_way(desired):
-        if takes_part(tenants, rollout.tenants):
-            yield piece_key(rollout.id, HEAD)
+    for rollout, _ in active_rollouts(desired):
+        if participates(tenants, rollout.tenants):
+            yield piece_key(rollout.id, HEAD_PIECE)
             yield from map(key_of, stored_pieces(desired, rollout.id))
 
 
 def pieces_of(rollout_id: str, change: StateChange) -> list[RolloutPiece]:
     """Return the records that pin a change."""
     lines = (
-        b"%b %b\n" % (key.encode(), encode(one) if one else b"") for key, one in change.items()
+        b"%b %b\n" % (key.encode(), encode(record) if record else b"") for key, record in change.items()
     )
-    contents = cut(zlib.compress(b"".join(lines), 1))
-    return [RolloutPiece(rollout_id, *numbered) for numbered in enumerate(contents, FIRST)]
+    contents = split_rules(zlib.compress(b"".join(lines), 1))
+    return [RolloutPiece(rollout_id, *numbered) for numbered in enumerate(contents, FIRST_PINNED_PIECE)]
 
 
-def stored_pieces(desired: Desired, rollout_id: str) -> Iterator[RolloutPiece]:
+def stored_pieces(desired: ConfigState, rollout_id: str) -> Iterator[RolloutPiece]:
     """Yield the pieces that hold a rollout's pinned records. A finished rollout has none."""
-    for number in count(FIRST):
+    for number in count(FIRST_PINNED_PIECE):
         if not isinstance(piece := desired.record(piece_key(rollout_id, number)), RolloutPiece):
             return
         yield piece
 
 
-def generation_of(desired: Desired, rollout_id: str, number: int = HEAD) -> int:
+def generation_of(desired: ConfigState, rollout_id: str, number: int = HEAD_PIECE) -> int:
     """Return the generation at which a piece was written, or 0 if it does not exist."""
     stored = desired.stored(piece_key(rollout_id, number))
-    return 0 if stored is None else stored.revision + desired.lift
+    return 0 if stored is None else stored.revision + desired.generation_offset
 
 
-def rollout_in(desired: Desired, rollout_id: str) -> Rollout | None:
+def rollout_in(desired: ConfigState, rollout_id: str) -> Rollout | None:
     """Return a rollout, or None if it does not exist or this version cannot read it."""
-    piece = desired.record(piece_key(rollout_id, HEAD))
+    piece = desired.record(piece_key(rollout_id, HEAD_PIECE))
     return _head(piece) if isinstance(piece, RolloutPiece) else None
 
 
-def rollouts_in(desired: Desired) -> list[Rollout]:
+def rollouts_in(desired: ConfigState) -> list[Rollout]:
     """Return all rollouts, newest first."""
-    found = (rollout_in(desired, rollout_id) for rollout_id in _ids(desired.listed(ROLLOUTS), HEAD))
-    return [rollout for rollout in found if rollout is not None]
+    rollouts = (rollout_in(desired, rollout_id) for rollout_id in _ids(desired.listed(ROLLOUTS), HEAD_PIECE))
+    return [rollout for rollout in rollouts if rollout is not None]
 
 
-def under_way(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
+def active_rollouts(desired: ConfigState) -> Iterator[tuple[Rollout, Pinned]]:
     """Yield the rollouts that still pin records."""
-    if not (ids := _ids(desired.listed(ROLLOUTS), FIRST)):
+    if not (ids := _ids(desired.listed(ROLLOUTS), FIRST_PINNED_PIECE)):
         _pinned.cache_clear()
     for rollout_id in ids:
         rollout = rollout_in(desired, rollout_id)
@@ -333,10 +333,10 @@ def _ids(keys: PersistentMap[str, None], number: int) -> list[str]:
     return sorted(ids, key=lambda rollout_id: (len(rollout_id), rollout_id), reverse=True)
 
 
-@lru_cache(MAX_KEPT + MAX_ACTIVE)
+@lru_cache(MAX_STORED_ROLLOUTS + MAX_ACTIVE)
 def _head(piece: RolloutPiece) -> Rollout | None:
     try:
-        rollout = Rollout.model_validate_json(_inflated(piece.content))
+        rollout = Rollout.model_validate_json(_decompress(piece.content))
     except (ValueError, zlib.error):
         return None
     return rollout if rollout.id == piece.rollout_id else None
@@ -345,14 +345,14 @@ def _head(piece: RolloutPiece) -> Rollout | None:
 @lru_cache(MAX_ACTIVE + 1)
 def _pinned(pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
     try:
-        lines = _inflated(b"".join(piece.content for piece in pieces)).splitlines()
+        lines = _decompress(b"".join(piece.content for piece in pieces)).splitlines()
         values = {key.decode(): value for key, value in (line.split(b" ", 1) for line in lines)}
         return Pinned({key: decode(key, value) if value else None for key, value in values.items()})
     except (ValueError, zlib.error):
         return None
 
 
-def _inflated(content: bytes) -> bytes:
+def _decompress(content: bytes) -> bytes:
     inflater = zlib.decompressobj()
     data = inflater.decompress(content, _MAX_BYTES)
     if not inflater.eof:

@@ -7,95 +7,95 @@ from collections.abc import Collection
 from typing import Final
 
 from smartgw.control.health.heartbeat import (
-    FORGOTTEN,
+    FORGET_SECONDS,
     MAX_GATEWAYS,
-    SILENT,
+    SILENT_SECONDS,
     GatewayReport,
     ReportedRollout,
 )
-from smartgw.features.rollouts.data.traffic import SideCount, total
-from smartgw.features.rollouts.machine import ActRefused, RolloutMachine, is_pause_over
-from smartgw.features.rollouts.records import Rollout, RolloutState, WaveStatus, takes_part
+from smartgw.features.rollouts.data.traffic import VariantCount, total
+from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, is_pause_over
+from smartgw.features.rollouts.records import Rollout, RolloutState, WaveStatus, participates
 
-_REPORTS_A_SECOND: Final = 25
+_REPORTS_PER_SECOND: Final = 25
 """Combined report rate of all gateways during a rollout. Every gateway verifies every report."""
-_MISSED: Final = 3
+_MAX_MISSED_REPORTS: Final = 3
 """Number of missed reports after which a gateway's last report is considered stale."""
 
 
-class Hearing:
+class ReportTracker:
     """Tracks the latest report from each gateway. Times are monotonic."""
 
-    def __init__(self, own: str, now: float) -> None:
-        self._own = own
-        self._heard: dict[str, tuple[GatewayReport, float]] = {}
-        self._listening = now
+    def __init__(self, own_name: str, now: float) -> None:
+        self._own_name = own_name
+        self._reports: dict[str, tuple[GatewayReport, float]] = {}
+        self._listening_since = now
 
-    def take(self, report: GatewayReport, now: float) -> None:
+    def record(self, report: GatewayReport, now: float) -> None:
         """Store a report, replacing the gateway's previous one."""
-        self._heard.pop(report.name, None)
-        self._heard[report.name] = report, now
-        if len(self._heard) > MAX_GATEWAYS:
+        self._reports.pop(report.name, None)
+        self._reports[report.name] = report, now
+        if len(self._reports) > MAX_GATEWAYS:
             # Remote gateways, which tenants register, must not push out the platform's.
-            remote = (name for name, (one, _) in self._heard.items() if one.tenants)
-            del self._heard[next(remote, next(iter(self._heard)))]
+            remote = (name for name, (entry, _) in self._reports.items() if entry.tenants)
+            del self._reports[next(remote, next(iter(self._reports)))]
 
     def interrupt(self, now: float) -> None:
         """Restart all silence timers, because NATS or the shared state was unavailable."""
-        self._listening = now
+        self._listening_since = now
 
-    def present(self, tenants: Collection[str] | None, now: float) -> list[str]:
+    def eligible_gateways(self, tenants: Collection[str] | None, now: float) -> list[str]:
         """Return the live, serving gateways that are eligible for a rollout of `tenants`."""
         return [
             name
-            for name, (report, at) in self._heard.items()
-            if now - at < SILENT and not (report.leaving or report.drained)
-            if takes_part(report.tenants, tenants)
+            for name, (report, received_at) in self._reports.items()
+            if now - received_at < SILENT_SECONDS and not (report.leaving or report.drained)
+            if participates(report.tenants, tenants)
         ]
 
     def leader(self, now: float) -> str | None:
         """Return the gateway that most recently reported being the leader, or None."""
-        newest = reversed(self._heard.values())
-        return next((one.name for one, at in newest if one.leads and now - at < SILENT), None)
+        newest = reversed(self._reports.values())
+        return next((entry.name for entry, received_at in newest if entry.leads and now - received_at < SILENT_SECONDS), None)
 
-    def said(self, rollout: Rollout) -> dict[str, ReportedRollout]:
+    def step_reports(self, rollout: Rollout) -> dict[str, ReportedRollout]:
         """Return each member's report for the current step of a rollout."""
         return {
-            name: one
-            for name, (report, _) in self._heard.items()
+            name: entry
+            for name, (report, _) in self._reports.items()
             if name in rollout.progress.members
-            for one in report.rollouts
-            if (one.id, one.step) == (rollout.id, rollout.progress.step)
+            for entry in report.rollouts
+            if (entry.id, entry.step) == (rollout.id, rollout.progress.step)
         }
 
-    def traffic(self, rollout: Rollout) -> tuple[SideCount, SideCount]:
+    def traffic(self, rollout: Rollout) -> tuple[VariantCount, VariantCount]:
         """Return the current step's request counts under the new rules and the old rules.
 
         If no request used the old rules, the ten minutes before the rollout serve as the baseline.
         """
-        said = self.said(rollout).values()
-        old = total(SideCount(*one.old) for one in said)
-        before = total(SideCount(*one.before) for one in said)
-        return total(SideCount(*one.new) for one in said), old if old.requests else before
+        step_reports = self.step_reports(rollout).values()
+        old = total(VariantCount(*entry.old) for entry in step_reports)
+        before = total(VariantCount(*entry.before) for entry in step_reports)
+        return total(VariantCount(*entry.new) for entry in step_reports), old if old.requests else before
 
-    def tell(self, machine: RolloutMachine, rollout: Rollout, now: float) -> None:
+    def feed_events(self, machine: RolloutMachine, rollout: Rollout, now: float) -> None:
         """Feed the events of a rollout's current step to its state machine."""
-        progress, said, patience = (
+        progress, step_reports, timeout = (
             rollout.progress,
-            self.said(rollout),
+            self.step_reports(rollout),
             rollout.strategy.ack_timeout,
         )
-        lately = _MISSED * report_seconds(len(progress.members))
-        quiet = {name: self._quiet(name, now) for name in progress.members}
+        stale_seconds = _MAX_MISSED_REPORTS * report_seconds(len(progress.members))
+        silence = {name: self._silence_seconds(name, now) for name in progress.members}
         answers = {
-            name: WaveStatus.REFUSED if one.refusal else WaveStatus.ACKED
-            for name, one in said.items()
-            if now - self._heard[name][1] < patience
+            name: WaveStatus.REFUSED if entry.refusal else WaveStatus.ACKED
+            for name, entry in step_reports.items()
+            if now - self._reports[name][1] < timeout
         }
         # If several gateways go silent and none reports, assume that this gateway is partitioned.
-        others = [seconds for name, seconds in quiet.items() if name != self._own]
-        hears = len(others) < 2 or min(others) < lately or progress.state.undone
-        if hears:
+        others = [seconds for name, seconds in silence.items() if name != self._own_name]
+        is_connected = len(others) < 2 or min(others) < stale_seconds or progress.state.is_reverted
+        if is_connected:
             # Gateways report less often before the start, so silence counts only after their first
             # response.
             silent = (
@@ -103,24 +103,24 @@ class Hearing:
                 for name, member in progress.members.items()
                 if member.answer is not WaveStatus.PENDING or progress.step > 1
             )
-            answers |= {name: WaveStatus.SILENT for name in silent if quiet[name] >= patience}
-        elif min(others) >= patience:
+            answers |= {name: WaveStatus.SILENT for name in silent if silence[name] >= timeout}
+        elif min(others) >= timeout:
             # They may reconnect one at a time.
             self.interrupt(now)
-        for name in self.present(None if rollout.by_operator else rollout.tenants, now):
-            if now - self._heard[name][1] < patience:  # otherwise, it may have been removed
+        for name in self.eligible_gateways(None if rollout.by_operator else rollout.tenants, now):
+            if now - self._reports[name][1] < timeout:  # otherwise, it may have been removed
                 machine.join(name)
         new, old = self.traffic(rollout)
         machine.compare(new, old)
         for name in progress.members:
-            if quiet[name] >= FORGOTTEN or self._has_left(name, rollout, now - lately):
+            if silence[name] >= FORGET_SECONDS or self._has_left(name, rollout, now - stale_seconds):
                 machine.leave(name)
         if machine.progress.step != progress.step:
             return  # the reports refer to the previous step
-        machine.hear(answers, {name: one.refusal for name, one in said.items()})
-        if hears and now - self._listening >= patience:
+        machine.record_answers(answers, {name: entry.refusal for name, entry in step_reports.items()})
+        if is_connected and now - self._listening_since >= timeout:
             machine.expire()
-        if progress.state is RolloutState.PAUSED and self._is_sure(rollout, now - lately):
+        if progress.state is RolloutState.PAUSED and self._all_still_reporting(rollout, now - stale_seconds):
             machine.promote_if_due(new.requests)
 
     def why_not_promoted(self, rollout: Rollout, unix_time: float) -> str:
@@ -140,43 +140,43 @@ class Hearing:
 
     def remote_gateways(self) -> dict[str, Collection[str]]:
         """Return the tenants of each remote gateway that has reported."""
-        return {name: one.tenants for name, (one, _) in self._heard.items() if one.tenants}
+        return {name: entry.tenants for name, (entry, _) in self._reports.items() if entry.tenants}
 
     def remove(self, machine: RolloutMachine, rollout: Rollout, gateway: str, now: float) -> None:
         """Remove a silent gateway at an operator's request. Raises ActionRejected."""
-        progress, least = rollout.progress, min(SILENT, rollout.strategy.ack_timeout)
-        if progress.state.over:
-            raise ActRefused(
+        progress, min_silence = rollout.progress, min(SILENT_SECONDS, rollout.strategy.ack_timeout)
+        if progress.state.is_terminal:
+            raise ActionRejected(
                 "rollout_finished", f"the rollout has already finished: {progress.state}"
             )
         if gateway not in progress.members:
             message = f"the rollout has no gateway {gateway!a}; use the format CLUSTER/GATEWAY"
-            raise ActRefused("not_in_rollout", message)
-        if self._quiet(gateway, now) < least:
+            raise ActionRejected("not_in_rollout", message)
+        if self._silence_seconds(gateway, now) < min_silence:
             message = (
-                f"{gateway} has not been silent for {least:g} s; if it is still running, drain it "
+                f"{gateway} has not been silent for {min_silence:g} s; if it is still running, drain it "
                 "instead"
             )
-            raise ActRefused("gateway_still_reporting", message)
+            raise ActionRejected("gateway_still_reporting", message)
         machine.leave(gateway)
 
-    def _quiet(self, gateway: str, now: float) -> float:
-        _, at = self._heard.get(gateway, (None, self._listening))
-        return now - max(at, self._listening)
+    def _silence_seconds(self, gateway: str, now: float) -> float:
+        _, received_at = self._reports.get(gateway, (None, self._listening_since))
+        return now - max(received_at, self._listening_since)
 
     def _has_left(self, gateway: str, rollout: Rollout, before: float) -> bool:
         """Return whether a gateway has left, allowing time for a handover to a new process."""
-        report, at = self._heard.get(gateway, (None, 0.0))
+        report, received_at = self._reports.get(gateway, (None, 0.0))
         if report is None:
             return False
-        ended = report.leaving and at < before
-        return ended or report.drained or not takes_part(report.tenants, rollout.tenants)
+        ended = report.leaving and received_at < before
+        return ended or report.drained or not participates(report.tenants, rollout.tenants)
 
-    def _is_sure(self, rollout: Rollout, since: float) -> bool:
+    def _all_still_reporting(self, rollout: Rollout, since: float) -> bool:
         """Return whether every gateway that applied the change is still reporting."""
-        said = self.said(rollout)
-        return not rollout.progress.untried and all(
-            name in said and self._heard[name][1] >= since
+        step_reports = self.step_reports(rollout)
+        return not rollout.progress.has_no_canaries and all(
+            name in step_reports and self._reports[name][1] >= since
             for name, member in rollout.progress.members.items()
             if member.answer is WaveStatus.ACKED
         )
@@ -184,4 +184,4 @@ class Hearing:
 
 def report_seconds(gateways: int) -> float:
     """Return the time between two reports of a gateway during a rollout."""
-    return max(1.0, gateways / _REPORTS_A_SECOND)
+    return max(1.0, gateways / _REPORTS_PER_SECOND)

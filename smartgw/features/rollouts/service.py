@@ -18,28 +18,28 @@ from typing import Any, Final
 from smartgw.base.readiness import Phase
 from smartgw.base.secrets import SECRETS
 from smartgw.base.telemetry.metrics import Family, by_label
-from smartgw.base.telemetry.problem import PartFault, Subject
-from smartgw.base.telemetry.traffic_counts import SideKey, TrafficCounts
+from smartgw.base.telemetry.problem import Finding, Subject
+from smartgw.base.telemetry.traffic_counts import VariantKey, TrafficCounts
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
-from smartgw.control.health.events import EventKind, named
+from smartgw.control.health.events import EventKind, summarize_names
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
-from smartgw.control.health.traffic import STEP
+from smartgw.control.health.traffic import STEP_SECONDS
 from smartgw.control.health.traffic_history import TrafficHistory
-from smartgw.control.sync.applier import Acceptance
+from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.sync.nacks import NackReason
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, missing_plugin, routing_update
 from smartgw.features.apps.records import PLATFORM, app_key, rules_key
 from smartgw.features.domains.records import DOMAINS
-from smartgw.features.rollouts.data.extension import TRIALS
-from smartgw.features.rollouts.data.traffic import MISROUTED, SideCount, total
+from smartgw.features.rollouts.data.extension import CANARIES
+from smartgw.features.rollouts.data.traffic import MISROUTED, VariantCount, total
 from smartgw.features.rollouts.lease import LeaderLease
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import (
-    FIRST,
-    HEAD,
+    FIRST_PINNED_PIECE,
+    HEAD_PIECE,
     ROLLOUTS,
     Pinned,
     Rollout,
@@ -48,9 +48,9 @@ from smartgw.features.rollouts.records import (
     piece_key,
     rollout_in,
     stored_pieces,
-    under_way,
+    active_rollouts,
 )
-from smartgw.features.rollouts.reports import Hearing, report_seconds
+from smartgw.features.rollouts.reports import ReportTracker, report_seconds
 from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.rollouts.writes import (
     check_later_facts,
@@ -59,24 +59,24 @@ from smartgw.features.rollouts.writes import (
     written_by,
 )
 from smartgw.features.tenants.entitlements import tenant_in
-from smartgw.routing.canary import Trial
+from smartgw.routing.canary import Canary
 from smartgw.routing.table import AppUpdate, PlatformUpdate
-from smartgw.state.desired import Desired, StateChange, StateDifference
+from smartgw.state.desired import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import (
     AUTHORSHIP,
     Authorship,
     ChangeRefused,
     Conflict,
-    DurableState,
+    StateStore,
     NameTaken,
     StateUnavailable,
 )
-from smartgw.state.kinds import key_of, subject_of
-from smartgw.state.store import Store
+from smartgw.state.kinds import key_of, describe_key
+from smartgw.state.store import JetStreamStore
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-_STEPS_BEFORE: Final = round(600 / STEP)
+_BASELINE_STEPS: Final = round(600 / STEP_SECONDS)
 """The ten-minute baseline before a rollout, in traffic history steps."""
 
 
@@ -84,68 +84,68 @@ class Participant:
     """Applies the active rollouts on this gateway and builds its reports."""
 
     def __init__(
-        self, name: str, acceptance: Acceptance, plane: DataPlane, history: TrafficHistory
+        self, name: str, acceptance: ChangeApplier, plane: DataPlane, history: TrafficHistory
     ) -> None:
         self._name = name
         self._acceptance = acceptance
         self._plane = plane
         self._history = history
-        self._trials: list[Trial] = []
-        self._answers: dict[str, ReportedRollout] = {}
-        self._counts: dict[SideKey, SideCount] = {}
+        self._canaries: list[Canary] = []
+        self._reports: dict[str, ReportedRollout] = {}
+        self._counts: dict[VariantKey, VariantCount] = {}
 
-    async def follow(self, desired: Desired) -> None:
+    async def apply(self, desired: ConfigState) -> None:
         """Apply the rollouts in a state. Must not be called concurrently."""
-        trials, answers = [], {}
-        for rollout, pinned in under_way(desired):
+        canaries, reports = [], {}
+        for rollout, pinned in active_rollouts(desired):
             progress, refusal = rollout.progress, ""
-            if progress.wave and not progress.state.undone:
-                after = await asyncio.to_thread(_after, desired, pinned)
+            if progress.wave and not progress.state.is_reverted:
+                after = await asyncio.to_thread(_state_after, desired, pinned)
                 if share := progress.share(self._name):
-                    refusal = self._refusal(rollout, pinned, after)
-                trials.append(trial_of(rollout, pinned, after, 0 if refusal else share))
+                    refusal = self._rejection_reason(rollout, pinned, after)
+                canaries.append(build_canary(rollout, pinned, after, 0 if refusal else share))
             if progress.wave:
-                before = self._before(rollout, pinned)
-                answers[rollout.id] = ReportedRollout(
+                before = self._baseline_traffic(rollout, pinned)
+                reports[rollout.id] = ReportedRollout(
                     id=rollout.id, step=progress.step, refusal=refusal[:256], before=before
                 )
-        keys = [(one.rollout_id, one.step, new) for one in trials for new in (True, False)]
-        self._counts = {key: self._counts.get(key, SideCount()) for key in keys}
-        if trials != self._trials:
+        keys = [(item.rollout_id, item.step, new) for item in canaries for new in (True, False)]
+        self._counts = {key: self._counts.get(key, VariantCount()) for key in keys}
+        if canaries != self._canaries:
             # The routing table must have a completed rollout's records before its canary is
             # removed.
-            await self._plane.in_force()
-            await self._plane.publish_deferred(TRIALS, trials)
-            await self._plane.in_force()
-            self._trials = trials
-        self._answers = answers
+            await self._plane.wait_applied()
+            await self._plane.publish_deferred(CANARIES, canaries)
+            await self._plane.wait_applied()
+            self._canaries = canaries
+        self._reports = reports
 
-    def may_differ(self, desired: Desired) -> bool:
+    def needs_recheck(self, desired: ConfigState) -> bool:
         """Return whether a report may be outdated because of a new plugin file or a crash."""
         crashed = self._acceptance.has_crashed
         return any(
-            bool(one.refusal) != crashed(generation_of(desired, one.id, FIRST))
-            for one in self._answers.values()
+            bool(item.refusal) != crashed(generation_of(desired, item.id, FIRST_PINNED_PIECE))
+            for item in self._reports.values()
         )
 
     def count(self, traffic: TrafficCounts) -> None:
         """Add the requests from one reporting interval."""
-        for key in traffic.sides.keys() & self._counts.keys():
-            self._counts[key] = total((self._counts[key], SideCount(*traffic.sides[key])))
+        for key in traffic.variants.keys() & self._counts.keys():
+            self._counts[key] = total((self._counts[key], VariantCount(*traffic.variants[key])))
 
-    def answers(self) -> tuple[ReportedRollout, ...]:
+    def reports(self) -> tuple[ReportedRollout, ...]:
         """Return this gateway's report for each started rollout."""
         return tuple(
-            one.model_copy(
+            item.model_copy(
                 update={
-                    side: tuple(self._counts.get((one.id, one.step, side == "new"), SideCount()))
-                    for side in ("new", "old")
+                    variant: tuple(self._counts.get((item.id, item.step, variant == "new"), VariantCount()))
+                    for variant in ("new", "old")
                 }
             )
-            for one in self._answers.values()
+            for item in self._reports.values()
         )
 
-    def _refusal(self, rollout: Rollout, pinned: Pinned, after: Desired) -> str:
+    def _rejection_reason(self, rollout: Rollout, pinned: Pinned, after: ConfigState) -> str:
         """Return why this gateway cannot apply the new rules, or "" if it can."""
         acceptance = self._acceptance
         for app_id in sorted(pinned.apps):
@@ -153,11 +153,11 @@ class Participant:
                 return f"{NackReason.MISSING_PLUGIN}: no file {file} in plugins.dir"
             for key in {app_key(app_id), rules_key(app_id)} - pinned.change.keys():
                 if acceptance.holds_back(key):
-                    return f"it rejected an earlier change ({subject_of(key)})"
-        generation = generation_of(after, rollout.id, FIRST)
-        running = {(one.rollout_id, one.step) for one in self._trials if one.share}
+                    return f"it rejected an earlier change ({describe_key(key)})"
+        generation = generation_of(after, rollout.id, FIRST_PINNED_PIECE)
+        running = {(item.rollout_id, item.step) for item in self._canaries if item.share}
         if (rollout.id, rollout.progress.step) not in running:
-            acceptance.try_out(generation)
+            acceptance.start_probation(generation)
         if acceptance.has_crashed(generation):
             return (
                 f"{NackReason.CRASHED}: a process crashed twice shortly after the change was "
@@ -165,32 +165,32 @@ class Participant:
             )
         return ""
 
-    def _before(self, rollout: Rollout, pinned: Pinned) -> tuple[int, int]:
+    def _baseline_traffic(self, rollout: Rollout, pinned: Pinned) -> tuple[int, int]:
         """Return the baseline traffic of a rollout's apps from before it started here."""
-        if rollout.id in self._answers:
-            return self._answers[rollout.id].before
+        if rollout.id in self._reports:
+            return self._reports[rollout.id].before
         apps = None if PLATFORM in pinned.apps else pinned.apps
-        return self._history.wrong(apps, _STEPS_BEFORE, MISROUTED)
+        return self._history.failure_counts(apps, _BASELINE_STEPS, MISROUTED)
 
 
-def _after(desired: Desired, pinned: Pinned) -> Desired:
-    return desired.after(pinned.over(desired))[0]
+def _state_after(desired: ConfigState, pinned: Pinned) -> ConfigState:
+    return desired.with_change(pinned.merged_with(desired))[0]
 
 
-def trial_of(rollout: Rollout, pinned: Pinned, after: Desired, share: int) -> Trial:
+def build_canary(rollout: Rollout, pinned: Pinned, after: ConfigState, share: int) -> Canary:
     """Convert a rollout to a data plane canary. `after` is the state with its change applied."""
     updates = {app_id: routing_update(after, app_id) for app_id in sorted(pinned.apps)}
-    known = [one for one in updates.values() if isinstance(one, AppUpdate | PlatformUpdate)]
+    valid_updates = [item for item in updates.values() if isinstance(item, AppUpdate | PlatformUpdate)]
     if not share:
         # Don't load potentially harmful rules on a gateway that is not in a wave yet.
-        known = [replace(one, rules=None) for one in known]
-    return Trial(
+        valid_updates = [replace(item, rules=None) for item in valid_updates]
+    return Canary(
         rollout_id=rollout.id,
         step=rollout.progress.step,
         share=share,
-        apps=tuple(one for one in known if isinstance(one, AppUpdate)),
-        gone=tuple(app_id for app_id, one in updates.items() if one is None),
-        platform=next((one for one in known if isinstance(one, PlatformUpdate)), None),
+        apps=tuple(item for item in valid_updates if isinstance(item, AppUpdate)),
+        deleted=tuple(app_id for app_id, item in updates.items() if item is None),
+        platform=next((item for item in valid_updates if isinstance(item, PlatformUpdate)), None),
     )
 
 
@@ -198,35 +198,35 @@ RolloutEvents = Callable[[RolloutMachine, Rollout], None]
 """A callback that feeds events to a rollout's state machine."""
 
 
-async def advance(durable: DurableState, rollout_id: str, events: RolloutEvents) -> Rollout | None:
+async def advance(durable: StateStore, rollout_id: str, events: RolloutEvents) -> Rollout | None:
     """Apply events to a rollout, store the result, and return it (None if it is missing).
 
     A rollout that is no longer authorized is rolled back instead of starting its next wave. The
     events are replayed if another gateway writes first. Raises StateUnavailable.
     """
     while True:
-        desired = durable.desired
+        desired = durable.state
         rollout, stored = (
             rollout_in(desired, rollout_id),
-            desired.stored(piece_key(rollout_id, HEAD)),
+            desired.stored(piece_key(rollout_id, HEAD_PIECE)),
         )
         if rollout is None or stored is None:
             return None
         machine = _machine(desired, rollout)
         events(machine, rollout)
-        if machine.progress.wave > rollout.progress.wave and (why := _refusal(durable, rollout)):
+        if machine.progress.wave > rollout.progress.wave and (reason := _rejection_reason(durable, rollout)):
             machine = _machine(desired, rollout)
-            machine.roll_back(why)
+            machine.roll_back(reason)
         if machine.progress == rollout.progress:
             return rollout
         rollout = rollout.model_copy(update={"progress": machine.progress})
         with contextlib.suppress(Conflict):
             await durable.write(rollout.piece(), stored.revision)
             return rollout
-        await durable.look()
+        await durable.sync()
 
 
-async def reauthorize(durable: DurableState, rollout_id: str) -> None:
+async def reauthorize(durable: StateStore, rollout_id: str) -> None:
     """Roll back a started rollout if its author could not make the change now.
 
     Raises StateUnavailable.
@@ -234,14 +234,14 @@ async def reauthorize(durable: DurableState, rollout_id: str) -> None:
 
     def check(machine: RolloutMachine, rollout: Rollout) -> None:
         progress = rollout.progress
-        active = progress.wave and not progress.state.over and not progress.state.undone
-        if active and (why := _refusal(durable, rollout)):
-            machine.roll_back(why)
+        active = progress.wave and not progress.state.is_terminal and not progress.state.is_reverted
+        if active and (reason := _rejection_reason(durable, rollout)):
+            machine.roll_back(reason)
 
     await advance(durable, rollout_id, check)
 
 
-async def finish(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
+async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
     """Store a completed rollout's records, and unpin the records of any finished rollout.
 
     Each write is idempotent, so a new leader can resume after a crash.
@@ -257,60 +257,60 @@ async def finish(durable: DurableState, rollout: Rollout, pinned: Pinned, gatewa
         try:
             stored_as = await _store(durable, rollout, pinned, gateway)
         except (ChangeRefused, Conflict, NameTaken) as error:
-            why = f"its records could not be stored: {error}"
+            reason = f"its records could not be stored: {error}"
 
-            def undo(machine: RolloutMachine, present: Rollout) -> None:
-                if present == rollout:
-                    machine.roll_back(why)
+            def undo(machine: RolloutMachine, current: Rollout) -> None:
+                if current == rollout:
+                    machine.roll_back(reason)
 
             await advance(durable, rollout.id, undo)
             return False
     head = rollout.piece(stored_as=stored_as)
 
-    def release(desired: Desired) -> StateChange:
+    def release(desired: ConfigState) -> StateChange:
         pieces = dict.fromkeys(map(key_of, stored_pieces(desired, rollout.id)))
-        return {**pieces, key_of(head): head} if _stands(desired, rollout) else {}
+        return {**pieces, key_of(head): head} if _is_unchanged(desired, rollout) else {}
 
     return bool((await durable.commit(release)).change)
 
 
-async def _store(durable: DurableState, rollout: Rollout, pinned: Pinned, gateway: str) -> int:
+async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str) -> int:
     """Write the pinned records as one change by their author, and return its generation."""
 
-    def plan(desired: Desired) -> StateChange:
-        if not _stands(desired, rollout):
+    def plan(desired: ConfigState) -> StateChange:
+        if not _is_unchanged(desired, rollout):
             return {}
         check_later_facts(desired, rollout.id, pinned)
-        return pinned.over(desired)
+        return pinned.merged_with(desired)
 
     approvers = ", ".join(rollout.progress.approved_by)
-    about = f"rollout {rollout.id}" + (f", approved by {approvers}" if approvers else "")
-    note = f"{rollout.note} ({about})" if rollout.note else about
+    summary = f"rollout {rollout.id}" + (f", approved by {approvers}" if approvers else "")
+    note = f"{rollout.note} ({summary})" if rollout.note else summary
     with _as_author(rollout, gateway=gateway, note=note):
-        done = await durable.commit(plan)
+        committed = await durable.commit(plan)
     # If nothing changed, a previous leader already stored the change. Its generation is that of its
     # last write.
-    last = None if done.change else done.before.stored([*pinned.change][-1])
-    return done.generation if last is None else last.revision + done.before.lift
+    last = None if committed.change else committed.before.stored([*pinned.change][-1])
+    return committed.generation if last is None else last.revision + committed.before.generation_offset
 
 
-def _machine(desired: Desired, rollout: Rollout) -> RolloutMachine:
+def _machine(desired: ConfigState, rollout: Rollout) -> RolloutMachine:
     return RolloutMachine(rollout.strategy, rollout.progress, desired.generation, time.time())
 
 
-def _refusal(durable: DurableState, rollout: Rollout) -> str:
+def _rejection_reason(durable: StateStore, rollout: Rollout) -> str:
     """Return why the records of a rollout may not take effect now, or an empty string."""
-    desired = durable.desired
-    pinned = next((found for one, found in under_way(desired) if one.id == rollout.id), None)
+    desired = durable.state
+    pinned = next((candidate for item, candidate in active_rollouts(desired) if item.id == rollout.id), None)
     if pinned is None:
         return ""
-    for name in () if rollout.rights.sees(None) else rollout.tenants or ():
+    for name in () if rollout.rights.can_access(None) else rollout.tenants or ():
         if tenant_in(desired, name).suspended:
             return f"its tenant {name} is suspended"
     try:
         check_later_facts(desired, rollout.id, pinned)
-        if not rollout.rights.sees(None):
-            change = desired.differing(pinned.over(desired))
+        if not rollout.rights.can_access(None):
+            change = desired.effective_change(pinned.merged_with(desired))
             with _as_author(rollout):
                 for check in durable.checks:
                     check(desired, change)
@@ -322,9 +322,9 @@ def _refusal(durable: DurableState, rollout: Rollout) -> str:
 @contextlib.contextmanager
 def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterator[None]:
     """Authorize and attribute the writes in this block as the rollout's author."""
-    by = Authorship(rollout.author, rollout.request_id, gateway, note, rights=rollout.rights)
-    by.assigns_managers = True  # they were assigned when the rollout was created
-    token = AUTHORSHIP.set(by)
+    author = Authorship(rollout.author, rollout.request_id, gateway, note, rights=rollout.rights)
+    author.assigns_managers = True  # they were assigned when the rollout was created
+    token = AUTHORSHIP.set(author)
     try:
         with written_by(rollout.id):
             yield
@@ -332,13 +332,13 @@ def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterat
         AUTHORSHIP.reset(token)
 
 
-def _stands(desired: Desired, rollout: Rollout) -> bool:
+def _is_unchanged(desired: ConfigState, rollout: Rollout) -> bool:
     """Return whether a rollout is still pinned and no other leader has advanced it."""
-    pins = generation_of(desired, rollout.id, FIRST) > 0
+    pins = generation_of(desired, rollout.id, FIRST_PINNED_PIECE) > 0
     return pins and rollout_in(desired, rollout.id) == rollout
 
 
-LOOK_SECONDS: Final = 0.25
+LEADER_POLL_SECONDS: Final = 0.25
 _STALLED_SECONDS: Final = 3.0
 """A sleep this long means that the process was suspended and has not read the reports yet."""
 _log = logging.getLogger(__name__)
@@ -354,29 +354,29 @@ class Rollouts:
         self,
         gateway: Context,
         plane: DataPlane,
-        store: Store | None,
+        store: JetStreamStore | None,
         audit: Callable[[str, Mapping[str, Any]], None],
     ) -> None:
         settings = gateway.settings
         self._gateway = gateway
         self._audit = audit
         self._name = f"{settings.cluster}/{settings.gateway}"
-        self.hearing = Hearing(self._name, time.monotonic())
+        self.tracker = ReportTracker(self._name, time.monotonic())
         self.lease: LeaderLease | None = None
         self._participant = Participant(
-            self._name, gateway.acceptance, plane, gateway.monitor.traffic.history
+            self._name, gateway.applier, plane, gateway.monitor.traffic.history
         )
-        self._known: dict[str, Rollout] = {}
+        self._rollouts: dict[str, Rollout] = {}
         self._apps: frozenset[str] = frozenset()
         self._authorized_at: dict[str, int] = {}
         self._changed = asyncio.Event()
         self._active = asyncio.Event()
-        self._following = asyncio.Lock()
+        self._apply_lock = asyncio.Lock()
         self._warn = RateLimitedLogger(60.0, _log)
-        self._tasks = [asyncio.create_task(self._take_part(), name="rollouts")]
-        gateway.heartbeat.on_report.append(self._heard)
+        self._tasks = [asyncio.create_task(self._run_participant(), name="rollouts")]
+        gateway.heartbeat.on_report.append(self._on_report)
         gateway.monitor.on_traffic.append(self._participant.count)
-        gateway.heartbeat.reporters.append(self._reported)
+        gateway.heartbeat.reporters.append(self._report_fields)
         if store is not None:
             state = settings.state
             self.lease = LeaderLease(store.requests, state.bucket, state.replicas, self._name)
@@ -385,128 +385,128 @@ class Rollouts:
 
     async def stop(self) -> None:
         """Stop the service. Another gateway becomes the leader when the lease expires."""
-        await end(*self._tasks)
+        await cancel_and_wait(*self._tasks)
 
-    def follow(self, desired: Desired, difference: StateDifference) -> None:
+    def apply(self, desired: ConfigState, difference: StateDiff) -> None:
         """Handle a change to the applied state."""
         if difference.of(ROLLOUTS):
-            found = [*under_way(desired)]
-            before, self._known = self._known, {rollout.id: rollout for rollout, _ in found}
-            self._apps = frozenset(app for _, pinned in found for app in pinned.apps)
-            for rollout_id in before | self._known:
-                self._note(before.get(rollout_id), rollout_in(desired, rollout_id))
-            (self._active.set if found else self._active.clear)()
+            in_progress = [*active_rollouts(desired)]
+            before, self._rollouts = self._rollouts, {rollout.id: rollout for rollout, _ in in_progress}
+            self._apps = frozenset(app for _, pinned in in_progress for app in pinned.apps)
+            for rollout_id in before | self._rollouts:
+                self._record_stage_change(before.get(rollout_id), rollout_in(desired, rollout_id))
+            (self._active.set if in_progress else self._active.clear)()
         if (
             difference.of(ROLLOUTS)
-            or (self._known and (difference.of(SECRETS) or difference.of(DOMAINS)))
+            or (self._rollouts and (difference.of(SECRETS) or difference.of(DOMAINS)))
             or not self._apps.isdisjoint(changed_apps(difference))
         ):
             self._changed.set()
 
-    async def in_force(self) -> None:
+    async def wait_applied(self) -> None:
         """Wait until all processes have applied the current rollouts."""
-        async with self._following:
+        async with self._apply_lock:
             if self._changed.is_set():
                 self._changed.clear()
-                await self._participant.follow(self._gateway.acceptance.desired)
+                await self._participant.apply(self._gateway.applier.active_state)
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield a finding for each rollout that has failed or lacks traffic."""
-        for rollout in self._known.values():
-            why = _stuck(rollout)
+        for rollout in self._rollouts.values():
+            reason = _stuck_reason(rollout)
             # A remote gateway does not see the traffic of the other gateways.
-            if not why and self.lease is not None:
-                why = self.hearing.why_not_promoted(rollout, time.time())
-            if why:
-                facts = {"rollout": rollout.id, "why": why}
-                yield PartFault(ROLLOUT_STUCK, facts, Subject("rollout", rollout.id))
+            if not reason and self.lease is not None:
+                reason = self.tracker.why_not_promoted(rollout, time.time())
+            if reason:
+                facts = {"rollout": rollout.id, "why": reason}
+                yield Finding(ROLLOUT_STUCK, facts, Subject("rollout", rollout.id))
 
     def families(self) -> Iterator[Family]:
         """Yield the metric for rollouts in progress."""
-        states = Counter(one.progress.state for one in self._known.values())
-        counts = {state.value: states[state] for state in RolloutState if not state.over}
+        states = Counter(item.progress.state for item in self._rollouts.values())
+        counts = {state.value: states[state] for state in RolloutState if not state.is_terminal}
         yield by_label(
             "smartgw_rollouts", "Rollouts in progress, by state.", "state", counts, kind="gauge"
         )
 
-    def _check_required(self, desired: Desired, change: StateChange) -> None:
+    def _check_required(self, desired: ConfigState, change: StateChange) -> None:
         check_required(
             desired, change, self._gateway.settings.section(RolloutsConfig).require_rollout
         )
 
-    def _note(self, before: Rollout | None, rollout: Rollout | None) -> None:
+    def _record_stage_change(self, before: Rollout | None, rollout: Rollout | None) -> None:
         if rollout is not None and (before is None or _stage(before) != _stage(rollout)):
-            self._gateway.changes.events.note(EventKind.ROLLOUT, rollout.id, _stage(rollout))
+            self._gateway.changes.events.record(EventKind.ROLLOUT, rollout.id, _stage(rollout))
 
     # ---- every gateway ----
 
-    def _heard(self, report: GatewayReport) -> None:
+    def _on_report(self, report: GatewayReport) -> None:
         if self._gateway.heartbeat.shares_state(report):
-            self.hearing.take(report, time.monotonic())
+            self.tracker.record(report, time.monotonic())
 
-    def _reported(self) -> dict[str, Any]:
-        leaving = self._gateway.leaving
+    def _report_fields(self) -> dict[str, Any]:
+        drain = self._gateway.drain
         return {
-            "rollouts": self._participant.answers(),
+            "rollouts": self._participant.reports(),
             "leads": self.lease is not None and self.lease.held,
-            "drained": leaving.phase is not Phase.SERVING and not leaving.final,
+            "drained": drain.phase is not Phase.SERVING and not drain.final,
         }
 
-    async def _take_part(self) -> None:
+    async def _run_participant(self) -> None:
         while True:
-            sizes = [len(one.progress.members) for one in self._known.values() if one.progress.wave]
+            sizes = [len(item.progress.members) for item in self._rollouts.values() if item.progress.wave]
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(report_seconds(max(sizes)) if sizes else None):
                     await self._changed.wait()
-            if self._participant.may_differ(self._gateway.acceptance.desired):
+            if self._participant.needs_recheck(self._gateway.applier.active_state):
                 self._changed.set()
             try:
-                await self.in_force()
+                await self.wait_applied()
             except Exception:  # the wave fails if this gateway does not report
                 _log.exception("failed to apply a rollout")
             # After a handover, the new process reports for this gateway.
-            if not self._gateway.leaving.final:
+            if not self._gateway.drain.final:
                 self._gateway.heartbeat.report_now()
 
     # ---- the leader ----
 
-    async def _lead(self, store: Store, lease: LeaderLease) -> None:
+    async def _lead(self, store: JetStreamStore, lease: LeaderLease) -> None:
         while True:
             await self._active.wait()
             slept_at = time.monotonic()
-            await asyncio.sleep(LOOK_SECONDS)
-            hears = store.live and self._gateway.heartbeat.connected
-            if not hears or time.monotonic() > slept_at + _STALLED_SECONDS:
-                self.hearing.interrupt(time.monotonic())
+            await asyncio.sleep(LEADER_POLL_SECONDS)
+            is_connected = store.live and self._gateway.heartbeat.connected
+            if not is_connected or time.monotonic() > slept_at + _STALLED_SECONDS:
+                self.tracker.interrupt(time.monotonic())
                 continue
             try:
-                if not self._gateway.leaving.final and await lease.claim():
-                    await self._look(store)
+                if not self._gateway.drain.final and await lease.claim():
+                    await self._advance_rollouts(store)
             except (StateUnavailable, ChangeRefused) as error:
-                self.hearing.interrupt(time.monotonic())
+                self.tracker.interrupt(time.monotonic())
                 self._warn(logging.WARNING, "leader", f"rollouts are stalled: {error}")
             except Exception as error:  # an internal error must not stop canary monitoring
                 self._warn(logging.ERROR, "error", f"the rollout leader failed: {error!r}")
 
-    async def _look(self, store: Store) -> None:
+    async def _advance_rollouts(self, store: JetStreamStore) -> None:
         await self._reauthorize_next(store)
-        found = [*under_way(store.desired)]
-        for rollout, _ in found:
-            await advance(store, rollout.id, self._tell)
-        for rollout, pinned in found:
-            if rollout.progress.state.over and await finish(store, rollout, pinned, self._name):
-                self._ended(rollout_in(store.desired, rollout.id) or rollout)
+        in_progress = [*active_rollouts(store.state)]
+        for rollout, _ in in_progress:
+            await advance(store, rollout.id, self._feed_events)
+        for rollout, pinned in in_progress:
+            if rollout.progress.state.is_terminal and await finish(store, rollout, pinned, self._name):
+                self._record_end(rollout_in(store.state, rollout.id) or rollout)
 
-    async def _reauthorize_next(self, store: Store) -> None:
+    async def _reauthorize_next(self, store: JetStreamStore) -> None:
         """Reauthorize the least recently checked rollout if the state has changed.
 
         Only one is checked at a time, because a large change is expensive to check. Suspensions do
         not wait for this, because the data path applies them to both variants.
         """
-        generation = store.desired.generation
+        generation = store.state.generation
         self._authorized_at = checked = {
             rollout.id: self._authorized_at.get(rollout.id, 0)
-            for rollout, _ in under_way(store.desired)
+            for rollout, _ in active_rollouts(store.state)
             if rollout.progress.wave
         }
         oldest = min(checked, key=checked.__getitem__, default=None)
@@ -514,10 +514,10 @@ class Rollouts:
             await reauthorize(store, oldest)
             checked[oldest] = generation
 
-    def _ended(self, rollout: Rollout) -> None:
+    def _record_end(self, rollout: Rollout) -> None:
         """Audit a finished rollout. If it completed, also add it to the change history."""
         action, settings = f"rollout.{rollout.progress.state}", self._gateway.settings
-        self._audit(action, _ending(rollout))
+        self._audit(action, _audit_entry(rollout))
         if rollout.stored_as:
             change = ReportedChange(
                 gateway=settings.gateway,
@@ -526,25 +526,25 @@ class Rollouts:
                 request_id=rollout.request_id[:256],
                 author=rollout.author,
                 action=action,
-                subject=f"{rollout.id}: {named(map(subject_of, rollout.keys))}"[:1000],
+                subject=f"{rollout.id}: {summarize_names(map(describe_key, rollout.keys))}"[:1000],
                 generation=rollout.stored_as,
                 note=rollout.note,
             )
-            self._gateway.changes.note(change)
+            self._gateway.changes.record(change)
 
-    def _tell(self, machine: RolloutMachine, rollout: Rollout) -> None:
-        self.hearing.tell(machine, rollout, time.monotonic())
+    def _feed_events(self, machine: RolloutMachine, rollout: Rollout) -> None:
+        self.tracker.feed_events(machine, rollout, time.monotonic())
 
 
-def _stuck(rollout: Rollout) -> str:
+def _stuck_reason(rollout: Rollout) -> str:
     progress = rollout.progress
     if progress.state is RolloutState.STOPPED:
         return progress.why
-    if progress.untried:
+    if progress.has_no_canaries:
         return "no remaining gateway is running the change"
     failed = [name for name, member in progress.members.items() if member.answer.failed]
     last = progress.state is RolloutState.RUNNING and progress.wave == progress.waves
-    return f"it is waiting for {named(failed)}" if last and failed else ""
+    return f"it is waiting for {summarize_names(failed)}" if last and failed else ""
 
 
 def _stage(rollout: Rollout) -> str:
@@ -553,7 +553,7 @@ def _stage(rollout: Rollout) -> str:
     return f"{text}: {progress.why}" if progress.why else text
 
 
-def _ending(rollout: Rollout) -> dict[str, Any]:
+def _audit_entry(rollout: Rollout) -> dict[str, Any]:
     """Return the audit log entry for a finished rollout (16.17)."""
     progress = rollout.progress
     return {

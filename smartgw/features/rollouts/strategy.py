@@ -45,7 +45,7 @@ class Wave(RolloutValue):
 
     @field_validator("gateways", mode="before")
     @classmethod
-    def _names_some(cls, value: Any) -> Any:
+    def _check_gateways(cls, value: Any) -> Any:
         number = type(value) is int and value > 0
         share = isinstance(value, str) and _SHARE.fullmatch(value)
         names = isinstance(value, list) and {*map(type, value)} == {str}
@@ -132,13 +132,13 @@ class Strategy(RolloutValue):
     )
 
     @model_validator(mode="after")
-    def _one_way(self) -> Self:
+    def _check_strategy_or_waves(self) -> Self:
         if (self.strategy is None) == (self.waves is None):
             raise ValueError("must have either strategy or waves")
         return self
 
 
-def fitted(strategy: Strategy, gateways: Collection[str]) -> Strategy:
+def adapt_strategy(strategy: Strategy, gateways: Collection[str]) -> Strategy:
     """Adapt a strategy to the fleet size. With one gateway, `staged` ramps up its callers.
 
     Otherwise, there would be a single wave, which would complete before handling any request.
@@ -157,18 +157,18 @@ def shares_by_wave(
     Percentages never decrease. Waves that add no traffic are omitted.
     """
     order = sorted(gateways, key=lambda name: sha256(f"{rollout_id}/{name}".encode()).digest())
-    written = [(wave.gateways, wave.callers) for wave in strategy.waves or ()]
+    custom_waves = [(wave.gateways, wave.callers) for wave in strategy.waves or ()]
     waves = [dict.fromkeys(order, 0)]
-    for some, callers in (*_STRATEGIES.get(strategy.strategy or "", written), (order, ALL)):
+    for selector, callers in (*_STRATEGIES.get(strategy.strategy or "", custom_waves), (order, ALL)):
         before = waves[-1]
-        if more := {name: callers for name in _chosen(some, order) if before[name] < callers}:
-            waves.append(before | more)
+        if increases := {name: callers for name in _select_gateways(selector, order) if before[name] < callers}:
+            waves.append(before | increases)
     return waves[1:] or waves
 
 
-def _chosen(some: int | str | list[str], order: list[str]) -> Collection[str]:
-    if isinstance(some, list):
-        return {*some} & {*order}
-    if isinstance(some, str):
-        some = -(-int(some.rstrip(" %")) * len(order) // 100)
-    return order[:some]
+def _select_gateways(selector: int | str | list[str], order: list[str]) -> Collection[str]:
+    if isinstance(selector, list):
+        return {*selector} & {*order}
+    if isinstance(selector, str):
+        selector = -(-int(selector.rstrip(" %")) * len(order) // 100)
+    return order[:selector]

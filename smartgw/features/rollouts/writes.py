@@ -7,23 +7,23 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.secrets import Secret
-from smartgw.features.apps.queries import apps_named, secret_keys_of
+from smartgw.features.apps.queries import referenced_apps, secret_keys_of
 from smartgw.features.apps.records import (
     PLATFORM,
     App,
     app_key,
     app_of_key,
     is_fact,
-    ruled_app,
+    app_of_rules_key,
     rules_key,
     with_facts,
     with_narrower_facts,
 )
 from smartgw.features.rollouts.records import (
-    FIRST,
-    HEAD,
+    FIRST_PINNED_PIECE,
+    HEAD_PIECE,
     MAX_ACTIVE,
-    MAX_KEPT,
+    MAX_STORED_ROLLOUTS,
     Pinned,
     Rollout,
     RolloutState,
@@ -31,17 +31,17 @@ from smartgw.features.rollouts.records import (
     piece_key,
     pieces_of,
     rollouts_in,
-    under_way,
+    active_rollouts,
 )
 from smartgw.features.tenants.entitlements import QuotaExceeded, tenant_in
 from smartgw.features.tenants.grants import shared_deployments
 from smartgw.features.tenants.quotas import Quota
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken
-from smartgw.state.kinds import Record, claims_of, key_of, kind_of, subject_of
+from smartgw.state.kinds import Record, claims_of, key_of, kind_of, describe_key
 
-_KEPT_FOR_PLATFORM: Final = 5
+_RESERVED_FOR_PLATFORM: Final = 5
 _WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
 
 
@@ -56,14 +56,14 @@ def written_by(rollout_id: str = "") -> Iterator[None]:
 
 
 def split(
-    desired: Desired, change: StateChange, *, announced: bool
+    desired: ConfigState, change: StateChange, *, announced: bool
 ) -> tuple[StateChange, StateChange]:
     """Split a change into the part that takes effect immediately and the part to roll out.
 
     `announced` means that unregistered apps are served. Only then must a new app's access
     restrictions apply immediately.
     """
-    change = desired.differing(change)
+    change = desired.effective_change(change)
     facts = {
         key: record if is_fact(key) else _with_facts(desired.record(key), record)
         for key, record in change.items()
@@ -75,34 +75,34 @@ def split(
 
 def _with_facts(old: Record | None, new: Record | None) -> Record | None:
     """Like `with_facts`, but also copy the tenant, which determines whose keys are accepted."""
-    found = with_facts(old, new)
-    if not isinstance(found, App) or not isinstance(new, App):
-        return found
+    merged = with_facts(old, new)
+    if not isinstance(merged, App) or not isinstance(new, App):
+        return merged
     # A new protected app gets a record immediately. Use its explicit label, because the default one
     # may belong to another app.
-    return replace(found, tenant=new.tenant, label=new.label if old is None else found.label)
+    return replace(merged, tenant=new.tenant, label=new.label if old is None else merged.label)
 
 
-def check_order(desired: Desired, facts: StateChange, rest: StateChange) -> None:
+def check_order(desired: ConfigState, facts: StateChange, rest: StateChange) -> None:
     """Raise ChangeRefused if a change would open an app before its new rules protect it."""
     for key, app in facts.items():
         old = desired.record(key)
-        wider = with_facts(old, app) != with_narrower_facts(old, app)
-        if wider and isinstance(app, App) and {*map(rules_key, (app.app_id, PLATFORM))} & {*rest}:
+        widens_access = with_facts(old, app) != with_narrower_facts(old, app)
+        if widens_access and isinstance(app, App) and {*map(rules_key, (app.app_id, PLATFORM))} & {*rest}:
             message = (
-                f"{subject_of(key)} would immediately accept more callers while still using its "
+                f"{describe_key(key)} would immediately accept more callers while still using its "
                 "old rules; change its state, callers and exposure after the rollout instead"
             )
             raise ChangeRefused("would_expose_app", message)
 
 
-def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None:
+def check_later_facts(desired: ConfigState, rollout_id: str, pinned: Pinned) -> None:
     """Raise ChangeRefused if a rollout would undo a later suspension or access restriction.
 
     A deleted app would be open to everyone while hosts announce it, and a name that moves from a
     suspended app to another app would be served again.
     """
-    pinned_at = generation_of(desired, rollout_id, FIRST) - desired.lift
+    pinned_at = generation_of(desired, rollout_id, FIRST_PINNED_PIECE) - desired.generation_offset
     for key, record in pinned.change.items():
         stored = desired.stored(key)
         if stored is None or stored.revision <= pinned_at or not isinstance(stored.record, App):
@@ -113,98 +113,98 @@ def check_later_facts(desired: Desired, rollout_id: str, pinned: Pinned) -> None
         if loses_names or (record is None and with_facts(None, app)):
             raise ChangeRefused(
                 "would_expose_app",
-                f"{subject_of(key)} was suspended or restricted after the rollout was created",
+                f"{describe_key(key)} was suspended or restricted after the rollout was created",
             )
 
 
-def pending_changes(desired: Desired, tenant: str) -> Iterator[StateChange]:
+def pending_changes(desired: ConfigState, tenant: str) -> Iterator[StateChange]:
     """Yield the changes of the rollouts in progress that may concern a tenant."""
-    for rollout, pinned in _pinning(desired):
+    for rollout, pinned in _pinning_rollouts(desired):
         if rollout.tenants is None or tenant in rollout.tenants:
             yield pinned.change
 
 
-def count_rollouts(desired: Desired, tenant: str) -> int:
+def count_rollouts(desired: ConfigState, tenant: str) -> int:
     """Return the number of a tenant's rollouts in progress."""
-    return sum(tenant in (rollout.tenants or ()) for rollout, _ in _pinning(desired))
+    return sum(tenant in (rollout.tenants or ()) for rollout, _ in _pinning_rollouts(desired))
 
 
-def next_id(desired: Desired) -> str:
+def next_id(desired: ConfigState) -> str:
     """Return the id for a new rollout."""
     number = desired.generation + 1
-    while piece_key(f"r-{number}", HEAD) in desired.records:
+    while piece_key(f"r-{number}", HEAD_PIECE) in desired.records:
         number += 1
     return f"r-{number}"
 
 
-def opening(desired: Desired, rollout: Rollout, change: StateChange) -> StateChange:
+def initial_records(desired: ConfigState, rollout: Rollout, change: StateChange) -> StateChange:
     """Return the records that create a rollout. Raises ChangeRefused or NameTaken."""
-    new, others = Pinned(change), {other.id for other, _ in under_way(desired)}
+    new, others = Pinned(change), {other.id for other, _ in active_rollouts(desired)}
     if len(others) >= MAX_ACTIVE:
         message = f"{MAX_ACTIVE} rollouts are already in progress; complete or abort one first"
         raise ChangeRefused("too_many_rollouts", message)
     check_pins(desired, change)
-    for other, pinned in _pinning(desired):
+    for other, pinned in _pinning_rollouts(desired):
         for app_id in new.apps & pinned.apps:
             # A request uses the same variant for an app's record and for its rules.
-            raise _in_rollout(app_key(app_id), other.id)
+            raise _pinned_error(app_key(app_id), other.id)
     for name in new.names:
         for holder in {*desired.claimants(name)} - change.keys():
-            raise NameTaken.by(name, holder)
-    oldest = [one.id for one in rollouts_in(desired)[MAX_KEPT - 1 :] if one.id not in others]
+            raise NameTaken.claimed_by(name, holder)
+    oldest = [stored.id for stored in rollouts_in(desired)[MAX_STORED_ROLLOUTS - 1 :] if stored.id not in others]
     return {
-        **dict.fromkeys(piece_key(rollout_id, HEAD) for rollout_id in oldest),
+        **dict.fromkeys(piece_key(rollout_id, HEAD_PIECE) for rollout_id in oldest),
         **{key_of(piece): piece for piece in (*pieces_of(rollout.id, change), rollout.piece())},
     }
 
 
-def check_room(desired: Desired, tenants: Collection[str]) -> None:
+def check_rollout_quota(desired: ConfigState, tenants: Collection[str]) -> None:
     """Raise ChangeRefused if a tenant's rollout quota or the shared limit is reached."""
     for name in tenants:
         tenant = tenant_in(desired, name)
         usage = count_rollouts(desired, name)
         if usage >= tenant.limit(Quota.ROLLOUTS):
             exceeded = QuotaExceeded(tenant, Quota.ROLLOUTS, usage=usage, needed=usage + 1)
-            raise ChangeRefused("too_many_rollouts", str(exceeded), exceeded.more)
-    if len([*_pinning(desired)]) >= MAX_ACTIVE - _KEPT_FOR_PLATFORM:
+            raise ChangeRefused("too_many_rollouts", str(exceeded), exceeded.extra_fields)
+    if len([*_pinning_rollouts(desired)]) >= MAX_ACTIVE - _RESERVED_FOR_PLATFORM:
         message = "Too many tenant rollouts are in progress. Retry when one has finished."
         raise ChangeRefused("too_many_rollouts", message)
 
 
-def check_pins(desired: Desired, change: StateChange) -> None:
+def check_pins(desired: ConfigState, change: StateChange) -> None:
     """Raise ChangeRefused or NameTaken if a change conflicts with an active rollout."""
-    for rollout, pinned in _pinning(desired):
+    for rollout, pinned in _pinning_rollouts(desired):
         if rollout.id == _WRITER.get():
             continue
         for key, record in change.items():
-            if _disturbs(desired, pinned, key, record):
-                raise _in_rollout(key, rollout.id)
+            if _conflicts_with(desired, pinned, key, record):
+                raise _pinned_error(key, rollout.id)
             for name in claims_of(record):
                 if (holder := pinned.names.get(name, key)) != key and key not in pinned.change:
-                    raise NameTaken.by(name, holder)
+                    raise NameTaken.claimed_by(name, holder)
         if deleted := {app_of_key(key) for key, record in pinned.change.items() if record is None}:
-            for app_id in deleted.intersection(_pointed_at(desired, change)):
-                raise _in_rollout(app_key(str(app_id)), rollout.id)
+            for app_id in deleted.intersection(_newly_referenced_apps(desired, change)):
+                raise _pinned_error(app_key(str(app_id)), rollout.id)
 
 
-def check_required(desired: Desired, change: StateChange, kinds: Collection[str]) -> None:
+def check_required(desired: ConfigState, change: StateChange, kinds: Collection[str]) -> None:
     """Raise ChangeRefused for a direct write to a kind of record that requires a rollout."""
     if not kinds or _WRITER.get() is not None:
         return
     for key, record in change.items():
-        kind = "plugins" if ruled_app(key) == PLATFORM else kind_of(key)
+        kind = "plugins" if app_of_rules_key(key) == PLATFORM else kind_of(key)
         if kind in kinds and with_facts(desired.record(key), record) != record:
             message = f"changes to {kind} require a rollout; use smartgw apply --rollout canary"
-            raise ChangeRefused("needs_rollout", f"{subject_of(key)}: {message}")
+            raise ChangeRefused("needs_rollout", f"{describe_key(key)}: {message}")
 
 
-def _pinning(desired: Desired) -> Iterator[tuple[Rollout, Pinned]]:
-    for rollout, pinned in under_way(desired):
+def _pinning_rollouts(desired: ConfigState) -> Iterator[tuple[Rollout, Pinned]]:
+    for rollout, pinned in active_rollouts(desired):
         if rollout.progress.state is not RolloutState.ROLLED_BACK:
             yield rollout, pinned
 
 
-def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None) -> bool:
+def _conflicts_with(desired: ConfigState, pinned: Pinned, key: str, record: Record | None) -> bool:
     """Return whether a write modifies a pinned record or removes one of its dependencies."""
     before = desired.record(key)
     if key in pinned.change and with_facts(before, record) != record:
@@ -212,12 +212,12 @@ def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None)
     if before is None and isinstance(new := pinned.change.get(key), App):
         # The first record for a new app replaces all of its immediate settings, including those
         # that the writer cannot see.
-        wider = with_facts(new, record) != with_narrower_facts(new, record)
-        return wider or not isinstance(record, App) or record.tenant != new.tenant
+        widens_access = with_facts(new, record) != with_narrower_facts(new, record)
+        return widens_access or not isinstance(record, App) or record.tenant != new.tenant
     if record is None and isinstance(before, Secret):
-        after, _ = desired.after(pinned.change)
+        after, _ = desired.with_change(pinned.change)
         return any(key in secret_keys_of(after, app_id).values() for app_id in pinned.apps)
-    if not isinstance(before, App) or before.app_id not in pinned.needs:
+    if not isinstance(before, App) or before.app_id not in pinned.required_apps:
         return False
     if not isinstance(record, App) or record.tenant != before.tenant:
         return True
@@ -226,16 +226,16 @@ def _disturbs(desired: Desired, pinned: Pinned, key: str, record: Record | None)
     return bool(granted) and before.app_id in pinned.apps
 
 
-def _pointed_at(desired: Desired, change: StateChange) -> Iterator[str]:
+def _newly_referenced_apps(desired: ConfigState, change: StateChange) -> Iterator[str]:
     """Yield the apps that a change newly references."""
-    after, _ = desired.after(change)
+    after, _ = desired.with_change(change)
     for key in change:
-        yield from apps_named(after, key) - apps_named(desired, key)
+        yield from referenced_apps(after, key) - referenced_apps(desired, key)
 
 
-def _in_rollout(key: str, rollout_id: str) -> ChangeRefused:
+def _pinned_error(key: str, rollout_id: str) -> ChangeRefused:
     message = (
-        f"{subject_of(key)}: pinned by rollout {rollout_id}; wait for it to finish, or run: "
+        f"{describe_key(key)}: pinned by rollout {rollout_id}; wait for it to finish, or run: "
         f"smartgw rollouts abort {rollout_id}"
     )
     return ChangeRefused("in_rollout", message, {"rollout": rollout_id})

@@ -16,12 +16,12 @@ from weakref import WeakValueDictionary
 from aiohttp import web
 
 from smartgw.base.clock import SECOND
-from smartgw.base.fair_share import may_have_more
+from smartgw.base.fair_share import can_acquire_share
 from smartgw.base.os import descriptors
 from smartgw.base.rights import DEFAULT_TENANT, ServiceRights
 from smartgw.control.api.operations import (
     MAX_BODY,
-    About,
+    OperationScope,
     Access,
     Admission,
     OnBytes,
@@ -39,7 +39,7 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import NEVER
-from smartgw.state.interface import DurableState, StateUnavailable
+from smartgw.state.interface import StateStore, StateUnavailable
 
 _MINUTE: Final = Span.of(60)
 _MAX_WINDOWS: Final = 20_000
@@ -56,15 +56,15 @@ class TenantAdmission(Admission):
     """
 
     def __init__(
-        self, durable: Callable[[], DurableState | None], at_listener: Counter[bool] | None = None
+        self, durable: Callable[[], StateStore | None], listener_requests: Counter[bool] | None = None
     ) -> None:
         self.gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: ()
         """Returns the tenants that a remote gateway serves."""
         self._durable = durable
         self._windows = Table(_MINUTE, _MAX_WINDOWS)
         self._in_progress: Counter[str] = Counter()
-        self._at_listener: Counter[bool] = Counter() if at_listener is None else at_listener
-        self._large: WeakValueDictionary[frozenset[str], asyncio.Lock] = WeakValueDictionary()
+        self._listener_requests: Counter[bool] = Counter() if listener_requests is None else listener_requests
+        self._large_write_locks: WeakValueDictionary[frozenset[str], asyncio.Lock] = WeakValueDictionary()
 
     @cached_property
     def sessions(self) -> "TenantAdmission":
@@ -72,30 +72,30 @@ class TenantAdmission(Admission):
 
         Otherwise, any signed-in user could use up the tenant's quotas.
         """
-        return TenantAdmission(self._durable, self._at_listener)
+        return TenantAdmission(self._durable, self._listener_requests)
 
     @cached_property
     def remote_gateways(self) -> "TenantAdmission":
         """Separate quota accounting for remote gateways, which always hold a long poll open."""
-        return TenantAdmission(self._durable, self._at_listener)
+        return TenantAdmission(self._durable, self._listener_requests)
 
     def refuse_if_suspended(self, tenants: frozenset[str]) -> None:
         """Reject a write early if all of the token's tenants are suspended."""
         durable = self._durable()
         if durable is not None and all(
-            is_tenant_suspended(durable.desired, one) for one in tenants
+            is_tenant_suspended(durable.state, tenant) for tenant in tenants
         ):
             raise ApiError(403, "not_allowed", suspension_message(min(tenants)))
 
-    async def sees_app(self, rights: ServiceRights, app_id: str) -> bool:
+    async def can_access_app(self, rights: ServiceRights, app_id: str) -> bool:
         durable = self._durable()
         if durable is None:
             return False
-        if not rights.sees(app_tenant(durable.desired, app_id)):
+        if not rights.can_access(app_tenant(durable.state, app_id)):
             # The app may have been registered at another gateway a moment ago.
             with suppress(StateUnavailable):
-                await durable.look()
-        return rights.sees(app_tenant(durable.desired, app_id))
+                await durable.sync()
+        return rights.can_access(app_tenant(durable.state, app_id))
 
     @asynccontextmanager
     async def within_quotas(
@@ -111,7 +111,7 @@ class TenantAdmission(Admission):
                 return
         accounts = self
         tenants = None if caller is None else caller.rights.tenants
-        if caller is not None and caller.role is Role.SESSION and operation.concerns is About.APP:
+        if caller is not None and caller.role is Role.SESSION and operation.scope is OperationScope.APP:
             accounts = self.sessions
             tenants = self._app_tenants(app_in_path(request, operation))
             if operation.writes and tenants:
@@ -130,11 +130,11 @@ class TenantAdmission(Admission):
                 accounts.charge_write(tenants)
                 size = request.content_length
                 accounts.check_size(tenants, size or 0)
-                large = operation.most > MAX_BODY and (size is None or size > MAX_BODY)
+                is_large = operation.most > MAX_BODY and (size is None or size > MAX_BODY)
                 # A rollback has a small body, but may be a large change.
-                if large or (operation.dry_runs and not operation.takes):
+                if is_large or (operation.dry_runs and not operation.takes):
                     # Wait until the previous large write of these tenants has ended.
-                    lock = accounts._large.setdefault(tenants, asyncio.Lock())
+                    lock = accounts._large_write_locks.setdefault(tenants, asyncio.Lock())
                     await stack.enter_async_context(lock)
             yield on_bytes if operation.writes else unmetered
 
@@ -144,7 +144,7 @@ class TenantAdmission(Admission):
         The set is empty for an unknown app, so that all such requests share one account.
         """
         durable = self._durable()
-        tenant = None if durable is None else app_tenant(durable.desired, app_id)
+        tenant = None if durable is None else app_tenant(durable.state, app_id)
         if tenant == DEFAULT_TENANT:
             return None
         return frozenset(() if tenant is None else (tenant,))
@@ -164,30 +164,30 @@ class TenantAdmission(Admission):
             ApiError: 429 if too many requests are in progress.
         """
         names = _names(tenants)
-        shared = max(1, descriptors.auxiliary() // 2)
+        shared = max(1, descriptors.auxiliary_file_limit() // 2)
         for name in names:
             usage = self._in_progress[name]
             limit = self._tenant(name).limit(Quota.CONCURRENT_REQUESTS)
             if usage >= limit and not fair_share_only:
                 quota = Quota.CONCURRENT_REQUESTS
-                raise _exceeded(name, quota, limit=limit, usage=usage, more=1, retry_after=1)
-            if not may_have_more(shared, self._at_listener[internal], usage):
+                raise _quota_error(name, quota, limit=limit, usage=usage, requested=1, retry_after=1)
+            if not can_acquire_share(shared, self._listener_requests[internal], usage):
                 message = "Too many tenant API requests are in progress. Retry later."
-                raise ApiError(429, "rate_limited", message, fields={"Retry-After": "1"})
+                raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})
         self._in_progress.update(names)
-        self._at_listener[internal] += 1
+        self._listener_requests[internal] += 1
         try:
             yield
         finally:
             self._in_progress -= Counter(names)
-            self._at_listener[internal] -= 1
+            self._listener_requests[internal] -= 1
 
     def check_size(self, tenants: frozenset[str], size: int) -> None:
         """Raise ApiError with 413 if a write of `size` bytes is too large."""
         for name in _names(tenants):
             limit = self._tenant(name).limit(Quota.WRITE_BYTES)
             if size > limit:
-                raise _exceeded(name, Quota.WRITE_BYTES, limit=limit, usage=0, more=size)
+                raise _quota_error(name, Quota.WRITE_BYTES, limit=limit, usage=0, requested=size)
 
     def charge_write(self, tenants: frozenset[str]) -> None:
         """Count one write. Raises ApiError with 429."""
@@ -206,8 +206,8 @@ class TenantAdmission(Admission):
             if wait := window.charge(now, math.ceil(amount / unit), limit // unit, _MINUTE):
                 seconds = 60 if wait == NEVER else math.ceil(wait / SECOND)
                 usage = window.used * unit
-                raise _exceeded(
-                    name, quota, limit=limit, usage=usage, more=amount, retry_after=seconds
+                raise _quota_error(
+                    name, quota, limit=limit, usage=usage, requested=amount, retry_after=seconds
                 )
 
     def usage(self, tenant: str) -> dict[Quota, int]:
@@ -222,7 +222,7 @@ class TenantAdmission(Admission):
 
     def _tenant(self, name: str) -> Tenant:
         durable = self._durable()
-        return Tenant(name) if durable is None else tenant_in(durable.desired, name)
+        return Tenant(name) if durable is None else tenant_in(durable.state, name)
 
 
 def _names(tenants: frozenset[str]) -> list[str]:
@@ -230,12 +230,12 @@ def _names(tenants: frozenset[str]) -> list[str]:
     return sorted(tenants) or [""]
 
 
-def _exceeded(
-    tenant: str, quota: Quota, *, limit: int, usage: int, more: int, retry_after: int = 0
+def _quota_error(
+    tenant: str, quota: Quota, *, limit: int, usage: int, requested: int, retry_after: int = 0
 ) -> ApiError:
-    message = exceeded_message(tenant, quota, limit=limit, usage=usage, needed=usage + more)
+    message = exceeded_message(tenant, quota, limit=limit, usage=usage, needed=usage + requested)
     details = {"tenant": tenant, "quota": quota, "limit": limit, "usage": usage}
     if not retry_after:
-        return ApiError(413, "body_too_large", message, more=details)
+        return ApiError(413, "body_too_large", message, extra_fields=details)
     headers = {"Retry-After": str(retry_after)}
-    return ApiError(429, "rate_limited", message, more=details, fields=headers)
+    return ApiError(429, "rate_limited", message, extra_fields=details, headers=headers)

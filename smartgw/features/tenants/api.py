@@ -11,7 +11,7 @@ from pydantic import Field
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name, secret_key
-from smartgw.base.vault import Locked, Vault, make_vault, sealed_by
+from smartgw.base.vault import DecryptionError, Encryptor, load_encryptor, sealed_by
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.models import (
     Id,
@@ -19,11 +19,11 @@ from smartgw.control.api.models import (
     Page,
     StoredObject,
     StoredPage,
-    judged,
+    checked_by,
     request_model,
 )
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Call,
     Endpoints,
     Reply,
@@ -31,10 +31,10 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.resources import (
-    AWAY,
+    STATE_UNAVAILABLE,
     DELETED,
     REFUSED,
-    DurableSource,
+    StoreProvider,
     Records,
     no_state,
     unavailable,
@@ -45,7 +45,7 @@ from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.entitlements import Ledger, PendingChanges, tenant_in
 from smartgw.features.tenants.quotas import QUOTAS, Quota
 from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import check_id
 
@@ -63,12 +63,12 @@ def _check_value(value: str) -> None:
 class SecretWrite(Model):
     """The value of a secret."""
 
-    value: Annotated[str, Field(min_length=1, max_length=8_000), judged(_check_value)] = Field(
+    value: Annotated[str, Field(min_length=1, max_length=8_000), checked_by(_check_value)] = Field(
         examples=["correct-horse"], repr=False
     )
 
 
-class WhoseSecret(Model):
+class SecretOwnerQuery(Model):
     """Query parameters that select the owner of a secret."""
 
     tenant: Id | None = Field(
@@ -103,7 +103,7 @@ class SecretList(StoredPage):
     secrets: list[SecretResource]
 
 
-_STORED: Final = ResponseSpec(200, "Replaced or unchanged.", SecretResource)
+_STORED_RESPONSE: Final = ResponseSpec(200, "Replaced or unchanged.", SecretResource)
 
 
 class SecretsApi(Endpoints, tag="tenants"):
@@ -112,7 +112,7 @@ class SecretsApi(Endpoints, tag="tenants"):
     def __init__(self, gateway: Context, audit: Audit) -> None:
         self._gateway = gateway
         self._records = Records(
-            durable=lambda: gateway.durable,
+            store=lambda: gateway.store,
             audit=audit,
             kind=SECRETS,
             name="secret",
@@ -123,9 +123,9 @@ class SecretsApi(Endpoints, tag="tenants"):
         "GET",
         "/api/v3/secrets",
         ResponseSpec(200, "A page of secrets.", SecretList),
-        AWAY,
+        STATE_UNAVAILABLE,
         query=Page,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def list_secrets(self, call: Call) -> Reply:
         """List secrets.
@@ -137,14 +137,14 @@ class SecretsApi(Endpoints, tag="tenants"):
     @endpoint(
         "PUT",
         _SECRET_PATH,
-        _STORED,
+        _STORED_RESPONSE,
         ResponseSpec(201, "Created.", SecretResource),
         REFUSED,
-        AWAY,
-        query=WhoseSecret,
+        STATE_UNAVAILABLE,
+        query=SecretOwnerQuery,
         body=SecretWrite,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def put_secret(self, call: Call) -> Reply:
         """Create or replace a secret.
@@ -152,27 +152,27 @@ class SecretsApi(Endpoints, tag="tenants"):
         Plugins reference it as `secret:NAME`. A new value takes effect on every gateway within two
         seconds.
         """
-        (tenant, name), vault = _named(call), self._vault()
+        (tenant, name), vault = _secret_from_request(call), self._vault()
         key, value = secret_key(tenant, name), call.body.value.encode()
 
-        def sealed(before: Record | None) -> Record:
+        def encrypt_secret(before: Record | None) -> Record:
             if isinstance(before, Secret) and sealed_by(before.sealed) == vault.key_id:
-                with contextlib.suppress(Locked):
+                with contextlib.suppress(DecryptionError):
                     if hmac.compare_digest(vault.open(key, before.sealed), value):
                         return before
             return Secret(tenant, name, vault.seal(key, value))
 
-        return await self._records.change(call, key, sealed, {"secret": name})
+        return await self._records.change(call, key, encrypt_secret, {"secret": name})
 
     @endpoint(
         "POST",
         f"{_SECRET_PATH}/reencrypt",
-        _STORED,
+        _STORED_RESPONSE,
         REFUSED,
-        AWAY,
-        query=WhoseSecret,
+        STATE_UNAVAILABLE,
+        query=SecretOwnerQuery,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def reencrypt_secret(self, call: Call) -> Reply:
         """Re-encrypt a secret with the current key.
@@ -180,7 +180,7 @@ class SecretsApi(Endpoints, tag="tenants"):
         Use this after rotating the encryption key, while the previous key is still configured as
         the second key.
         """
-        (tenant, name), vault = _named(call), self._vault()
+        (tenant, name), vault = _secret_from_request(call), self._vault()
         key = secret_key(tenant, name)
 
         def sealed(before: Record | None) -> Record:
@@ -190,7 +190,7 @@ class SecretsApi(Endpoints, tag="tenants"):
                 return before
             try:
                 return replace(before, sealed=vault.seal(key, vault.open(key, before.sealed)))
-            except Locked as error:
+            except DecryptionError as error:
                 raise ApiError(409, "no_key", f"secret {name} is {error}") from None
 
         return await self._records.change(call, key, sealed, {"secret": name}, "reencrypt")
@@ -200,21 +200,21 @@ class SecretsApi(Endpoints, tag="tenants"):
         _SECRET_PATH,
         DELETED,
         REFUSED,
-        AWAY,
-        query=WhoseSecret,
+        STATE_UNAVAILABLE,
+        query=SecretOwnerQuery,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def delete_secret(self, call: Call) -> Reply:
         """Delete a secret.
 
         Fails with 409 `in_use` if any rules still reference the secret.
         """
-        tenant, name = _named(call)
+        tenant, name = _secret_from_request(call)
         return await self._records.delete(call, secret_key(tenant, name), {"secret": name})
 
-    def _vault(self) -> Vault:
-        if (vault := make_vault(self._gateway.settings)) is None:
+    def _vault(self) -> Encryptor:
+        if (vault := load_encryptor(self._gateway.settings)) is None:
             message = (
                 "this gateway has no key to encrypt secrets; run `smartgw keypairs create "
                 "--encryption "
@@ -224,24 +224,24 @@ class SecretsApi(Endpoints, tag="tenants"):
         return vault
 
 
-def _named(call: Call) -> tuple[str | None, str]:
+def _secret_from_request(call: Call) -> tuple[str | None, str]:
     """Return the tenant and secret name from a request. Raises ApiError."""
     name = parameter(check_secret_name, call.path["secret"], "secret")
-    whose: WhoseSecret = call.query
-    if whose.platform and whose.tenant is not None:
+    query: SecretOwnerQuery = call.query
+    if query.platform and query.tenant is not None:
         raise ApiError(
             400,
             "bad_parameter",
             "specify either tenant or platform, but not both",
             parameter="tenant",
         )
-    own = call.service.rights.only_tenant or DEFAULT_TENANT
-    tenant = None if whose.platform else whose.tenant or own
+    default_tenant = call.service.rights.only_tenant or DEFAULT_TENANT
+    tenant = None if query.platform else query.tenant or default_tenant
     call.allow(tenant, unknown("secret", name))
     return tenant, name
 
 
-def _secret_json(_: Desired, secret: Secret) -> dict[str, Any]:
+def _secret_json(_: ConfigState, secret: Secret) -> dict[str, Any]:
     return {
         "name": secret.name,
         "tenant": secret.tenant,
@@ -293,11 +293,11 @@ class TenantsApi(Endpoints, tag="tenants"):
 
     def __init__(
         self,
-        durable: DurableSource,
+        durable: StoreProvider,
         audit: Audit,
         admission: TenantAdmission,
         pending_changes: PendingChanges,
-        count_rollouts: Callable[[Desired, str], int],
+        count_rollouts: Callable[[ConfigState, str], int],
     ) -> None:
         self._pending_changes = pending_changes
         self._count_rollouts = count_rollouts
@@ -310,9 +310,9 @@ class TenantsApi(Endpoints, tag="tenants"):
         "GET",
         "/api/v3/tenants",
         ResponseSpec(200, "A page of tenants.", TenantList),
-        AWAY,
+        STATE_UNAVAILABLE,
         query=Page,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def list_tenants(self, call: Call) -> Reply:
         """List tenants.
@@ -325,37 +325,37 @@ class TenantsApi(Endpoints, tag="tenants"):
         "GET",
         _TENANT_PATH,
         ResponseSpec(200, "The tenant.", TenantResource),
-        AWAY,
+        STATE_UNAVAILABLE,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def read_tenant(self, call: Call) -> Reply:
         """Get a tenant.
 
         Returns the tenant's quotas and entitlements as applied on this gateway.
         """
-        name = _name(call)
+        name = _tenant_id(call)
         return self._records.read(call, tenant_key(name), name)
 
     @endpoint(
         "GET",
         f"{_TENANT_PATH}/quotas",
         ResponseSpec(200, "The quotas.", TenantQuotas),
-        AWAY,
-        about=About.TENANTS,
+        STATE_UNAVAILABLE,
+        about=OperationScope.TENANTS,
     )
     async def read_quotas(self, call: Call) -> Reply:
         """Get a tenant's quotas and usage.
 
         Also works for a tenant without a record. API request usage covers only this gateway.
         """
-        name = _name(call)
+        name = _tenant_id(call)
         call.allow(name)
         if (durable := self._durable()) is None:
             raise no_state()
         if durable.age is None:
             raise unavailable("The shared state has not been loaded yet. Retry later.")
-        desired = durable.desired
+        desired = durable.state
         tenant = tenant_in(desired, name)
         usage = self._ledger.usage(desired, name, self._pending_changes(desired, name))
         usage.update(self._admission.usage(name))
@@ -378,7 +378,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         ResponseSpec(200, "Replaced or unchanged.", TenantResource),
         ResponseSpec(201, "Created.", TenantResource),
         REFUSED,
-        AWAY,
+        STATE_UNAVAILABLE,
         versioned=True,
     )
     async def put_tenant(self, call: Call, body: TenantWrite) -> Reply:
@@ -387,41 +387,41 @@ class TenantsApi(Endpoints, tag="tenants"):
         Writes that exceed these limits fail with 403 `not_entitled`. Existing resources are not
         affected.
         """
-        tenant = tenant_of(_name(call), body)
+        tenant = tenant_of(_tenant_id(call), body)
 
-        def make(current: Record | None) -> Tenant:
+        def build_record(current: Record | None) -> Tenant:
             suspended = body.suspended
             if suspended is None:
                 suspended = isinstance(current, Tenant) and current.suspended
             return replace(tenant, suspended=suspended)
 
-        return await self._records.change(call, tenant.key, make, {"tenant": tenant.tenant})
+        return await self._records.change(call, tenant.key, build_record, {"tenant": tenant.tenant})
 
-    @endpoint("DELETE", _TENANT_PATH, DELETED, REFUSED, AWAY, versioned=True)
+    @endpoint("DELETE", _TENANT_PATH, DELETED, REFUSED, STATE_UNAVAILABLE, versioned=True)
     async def delete_tenant(self, call: Call) -> Reply:
         """Delete a tenant.
 
         Fails with 409 `in_use` if the tenant still has apps.
         """
-        name = _name(call)
+        name = _tenant_id(call)
         return await self._records.delete(call, tenant_key(name), {"tenant": name})
 
 
-def tenant_of(name: str, wanted: TenantWrite) -> Tenant:
+def tenant_of(name: str, body: TenantWrite) -> Tenant:
     """Return the record for a request body. Raises BadBody."""
-    if wanted.suspended and name == DEFAULT_TENANT:
+    if body.suspended and name == DEFAULT_TENANT:
         fix = "suspend its apps one by one"
         raise BadBody(("/suspended", f"the tenant default belongs to the platform; {fix}"))
-    plugins = wanted.plugins and sorted({*wanted.plugins})
-    normalized = {"tenant": name, "plugins": plugins, "suspended": bool(wanted.suspended)}
-    return TENANT_CODEC.load(wanted.model_dump() | normalized)
+    plugins = body.plugins and sorted({*body.plugins})
+    normalized = {"tenant": name, "plugins": plugins, "suspended": bool(body.suspended)}
+    return TENANT_CODEC.load(body.model_dump() | normalized)
 
 
-def _name(call: Call) -> str:
+def _tenant_id(call: Call) -> str:
     return parameter(partial(check_id, "tenant"), call.path["tenant"], "tenant")
 
 
-def _tenant_json(_: Desired, tenant: Tenant) -> dict[str, Any]:
+def _tenant_json(_: ConfigState, tenant: Tenant) -> dict[str, Any]:
     return {
         **asdict(tenant),
         "quotas": dict(tenant.quotas),

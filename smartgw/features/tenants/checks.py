@@ -12,7 +12,7 @@ from itertools import chain
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.features.apps.queries import (
     app_tenant,
-    apps_named,
+    referenced_apps,
     get_rules,
     is_tenant_suspended,
     missing_plugin,
@@ -23,9 +23,9 @@ from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in, tenant_in
 from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants, deployed_apps
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
-from smartgw.state.kinds import HasFile, subject_of
+from smartgw.state.kinds import HasFile, describe_key
 
 
 def suspension_message(tenant: str) -> str:
@@ -45,7 +45,7 @@ class TenantSuspended(ChangeRefused):
         super().__init__("not_allowed", suspension_message(tenant))
 
 
-def check_tenant_suspension(desired: Desired, change: StateChange) -> None:
+def check_tenant_suspension(desired: ConfigState, change: StateChange) -> None:
     """Raise TenantSuspended unless the author may change these records. The platform always may.
 
     The store runs this at the moment of the write, so it also covers requests that were already in
@@ -55,7 +55,7 @@ def check_tenant_suspension(desired: Desired, change: StateChange) -> None:
     if author is None or author.rights.tenants is None:
         return
     for key, record in change.items():
-        versions = [one for one in (desired.record(key), record) if one is not None]
+        versions = [candidate for candidate in (desired.record(key), record) if candidate is not None]
         for version in versions:
             for tenant in author.rights.tenants.intersection(desired.tenants_of(version)):
                 if is_tenant_suspended(desired, tenant):
@@ -72,37 +72,37 @@ class SelfService:
         self._hosted = hosted
         self._has_file = has_file
 
-    def check(self, desired: Desired, change: StateChange) -> None:
+    def check(self, desired: ConfigState, change: StateChange) -> None:
         """Raise ChangeRefused or NameTaken if the author may not make a change."""
         check_grants(desired, change)
-        by = authorship()
-        if by is None or by.rights.sees(None):
+        author = authorship()
+        if author is None or author.rights.can_access(None):
             return
-        after, _ = desired.after(change)
+        after, _ = desired.with_change(change)
         names: set[str] = set()
         for record in change.values():
             if isinstance(record, App):
-                tenant = tenant_in(desired, record.belongs_to)
+                tenant = tenant_in(desired, record.effective_tenant)
                 check_hostnames(desired, record, tenant, tenant.hostnames or 0)
                 names |= _new_names(desired, record)
             elif isinstance(record, RulesHead):
-                if not by.rights.sees(app_tenant(after, record.app_id)):
+                if not author.rights.can_access(app_tenant(after, record.app_id)):
                     raise UnknownApp(record.app_id)
                 self._check_python(desired, after, record.app_id)
                 _check_urls(desired, after, record.app_id)
         _check_deletions(after, change)
         # An app without a record belongs to the default tenant.
-        if names and not by.rights.sees(DEFAULT_TENANT):
-            for name in sorted(names.intersection(chain(self._hosted(), _promised(desired)))):
+        if names and not author.rights.can_access(DEFAULT_TENANT):
+            for name in sorted(names.intersection(chain(self._hosted(), _reserved_app_ids(desired)))):
                 raise NameTaken(name, name)
 
-    def _check_python(self, before: Desired, after: Desired, app_id: str) -> None:
+    def _check_python(self, before: ConfigState, after: ConfigState, app_id: str) -> None:
         """Reject new Python plugin entries unless the tenant is entitled to them."""
-        had, has = (
+        old_entries, new_entries = (
             [entry for entry in rules_in(state, app_id)[1] if "python" in entry]
             for state in (before, after)
         )
-        if all(entry in had for entry in has):
+        if all(entry in old_entries for entry in new_entries):
             return
         tenant = tenant_in(after, app_tenant(after, app_id) or DEFAULT_TENANT)
         if "python" not in (tenant.plugins or ()):
@@ -112,25 +112,25 @@ class SelfService:
             raise ChangeRefused("missing_plugin", message)
 
 
-def _promised(desired: Desired) -> Iterator[str]:
+def _reserved_app_ids(desired: ConfigState) -> Iterator[str]:
     """Yield the apps that catalogs and enrollment tokens reference, even if they have no hosts."""
     yield from deployed_apps(desired)
     for token in desired.listed_records(TOKENS, EnrollmentToken):
         yield from token.apps
 
 
-def _check_deletions(after: Desired, change: StateChange) -> None:
+def _check_deletions(after: ConfigState, change: StateChange) -> None:
     """Reject deleting a referenced app, because the next app with that ID would inherit
     the link.
     """
     keys = (key for key, record in change.items() if record is None)
     if deleted := {*filter(None, map(app_of_key, keys))}:
         for key in (*map(rules_key, deleted), *after.listed(APPS)):
-            for app_id in deleted & apps_named(after, key):
-                raise ChangeRefused("in_use", f"app {app_id} is needed by {subject_of(key)}")
+            for app_id in deleted & referenced_apps(after, key):
+                raise ChangeRefused("in_use", f"app {app_id} is needed by {describe_key(key)}")
 
 
-def _check_urls(before: Desired, after: Desired, app_id: str) -> None:
+def _check_urls(before: ConfigState, after: ConfigState, app_id: str) -> None:
     """Reject new plain HTTP URLs and Host overrides, which could bypass other apps' protection."""
     if new := _plain_urls(after, app_id) - _plain_urls(before, app_id):
         message = (
@@ -144,7 +144,7 @@ def _check_urls(before: Desired, after: Desired, app_id: str) -> None:
         raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
 
 
-def _host_headers(desired: Desired, app_id: str) -> set[tuple[str, str]]:
+def _host_headers(desired: ConfigState, app_id: str) -> set[tuple[str, str]]:
     """Return each URL that has a `host_header`, with that value."""
     upstreams = json.loads(get_rules(desired, app_id) or b"{}").get("upstreams") or {}
     return {
@@ -155,15 +155,15 @@ def _host_headers(desired: Desired, app_id: str) -> set[tuple[str, str]]:
     }
 
 
-def _plain_urls(desired: Desired, app_id: str) -> set[str]:
+def _plain_urls(desired: ConfigState, app_id: str) -> set[str]:
     upstreams = json.loads(get_rules(desired, app_id) or b"{}").get("upstreams") or {}
-    urls = [url for one in upstreams.values() for url in one.get("urls") or ()]
+    urls = [url for upstream in upstreams.values() for url in upstream.get("urls") or ()]
     _, entries = rules_in(desired, app_id)
     urls += (entry["forward_auth"]["url"] for entry in entries if "forward_auth" in entry)
     return {url for url in urls if not url.startswith("https://")}
 
 
-def _new_names(desired: Desired, app: App) -> set[str]:
+def _new_names(desired: ConfigState, app: App) -> set[str]:
     """Return an app's ID and label if they could collide with an unregistered app."""
     names = {app.app_id}
     if app.label is not None and name_holder(desired, app.label) is None:

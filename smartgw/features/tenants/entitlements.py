@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, secrets_in
+from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, find_secret_references
 from smartgw.features.apps.queries import (
     app_secrets,
     app_tenant,
@@ -30,9 +30,9 @@ from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.features.tenants.records import TENANTS, Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
-from smartgw.state.kinds import Record, encode, kind_for, kind_of, subject_of
+from smartgw.state.kinds import Record, encode, kind_for, kind_of, describe_key
 
 _FLAT_BYTES: Final = 1_000
 """Fixed size charged for a domain claim or remote gateway, since gateways update these records."""
@@ -75,7 +75,7 @@ class Growth(NamedTuple):
 class _View:
     """A state with a change overlaid. Unlike `ConfigState.after`, it is cheap to create."""
 
-    desired: Desired
+    desired: ConfigState
     change: StateChange
 
     def record(self, key: str) -> Record | None:
@@ -89,10 +89,10 @@ class _View:
 
     def document(self, head: RulesHead) -> bytes:
         parts = (self.record(rules_part_key(head.app_id, name)) for name in head.parts)
-        return head.content + b"".join(one.content for one in parts if isinstance(one, RulesPart))
+        return head.content + b"".join(part.content for part in parts if isinstance(part, RulesPart))
 
 
-def tenants_touched(desired: Desired, change: StateChange) -> set[str]:
+def tenants_touched(desired: ConfigState, change: StateChange) -> set[str]:
     """Return the tenants whose usage a change can affect."""
     views = (_View(desired, {}), _View(desired, change))
     return {name for view in views for key in change for name in view.owners(view.record(key))}
@@ -104,15 +104,15 @@ class Ledger:
     def __init__(self) -> None:
         # The default tenant may own nearly all records and rarely has quotas, so its usage is
         # computed only on demand.
-        self._default = _Accounts(of_default=True)
-        self._others = _Accounts(of_default=False)
+        self._default = _Accounts(for_default=True)
+        self._others = _Accounts(for_default=False)
 
     def usage(
-        self, desired: Desired, tenant: str, pending: Iterable[StateChange] = ()
+        self, desired: ConfigState, tenant: str, pending: Iterable[StateChange] = ()
     ) -> Counter[Quota]:
         """Return a tenant's usage, including what the `pending` changes of rollouts reserve."""
         accounts = self._accounts(desired, tenant)
-        account = accounts.of(tenant) + accounts.reserved(tenant, pending)
+        account = accounts.account_of(tenant) + accounts.reserved(tenant, pending)
         usage = Counter({item: n for item, n in account.items() if isinstance(item, Quota)})
         expanded = _expanded(account)
         usage[Quota.RULES_BYTES] += expanded.total()
@@ -122,7 +122,7 @@ class Ledger:
 
     def growth(
         self,
-        desired: Desired,
+        desired: ConfigState,
         tenant: str,
         change: StateChange,
         pending: Iterable[StateChange] = (),
@@ -133,60 +133,60 @@ class Ledger:
         if not +delta:
             return []
         # A change that completes a rollout must not be counted twice.
-        others = ({key: one[key] for key in one.keys() - change.keys()} for one in pending)
-        before = accounts.of(tenant) + accounts.reserved(tenant, others)
+        others = ({key: item[key] for key in item.keys() - change.keys()} for item in pending)
+        before = accounts.account_of(tenant) + accounts.reserved(tenant, others)
         after = before + delta
-        found = [
+        increases = [
             Growth(quota, before[quota], after[quota])
             for quota in Quota
             if quota is not Quota.RULES_BYTES
         ]
         old = _expanded(before)
         new = _expanded(after)
-        found += (Growth(Quota.APP_SECRET_BYTES, old[app_id], new[app_id]) for app_id in new)
-        found.append(
+        increases += (Growth(Quota.APP_SECRET_BYTES, old[app_id], new[app_id]) for app_id in new)
+        increases.append(
             Growth(
                 Quota.RULES_BYTES,
                 before=before[Quota.RULES_BYTES] + old.total(),
                 after=after[Quota.RULES_BYTES] + new.total(),
             )
         )
-        found.append(Growth(Quota.LIMIT_WINDOWS, _windows(before), _windows(after)))
-        return [one for one in found if one.after > one.before]
+        increases.append(Growth(Quota.LIMIT_WINDOWS, _windows(before), _windows(after)))
+        return [item for item in increases if item.after > item.before]
 
-    def _accounts(self, desired: Desired, tenant: str) -> "_Accounts":
+    def _accounts(self, desired: ConfigState, tenant: str) -> "_Accounts":
         accounts = self._default if tenant == DEFAULT_TENANT else self._others
-        accounts.follow(desired)
+        accounts.update(desired)
         return accounts
 
 
 class _Accounts:
     """The accounts of either the default tenant or all other tenants."""
 
-    def __init__(self, *, of_default: bool) -> None:
-        self._of_default = of_default
-        self._desired = Desired()
+    def __init__(self, *, for_default: bool) -> None:
+        self._for_default = for_default
+        self._desired = ConfigState()
         self._accounts: defaultdict[str, Account] = defaultdict(Counter)
         self._domains: defaultdict[str, set[str]] = defaultdict(set)
         """The keys of each app's domain claims, which move to another tenant with the app."""
         self._summaries: dict[bytes, Account] = {}
 
-    def of(self, tenant: str) -> Account:
+    def account_of(self, tenant: str) -> Account:
         return self._accounts.get(tenant) or Counter()
 
-    def follow(self, desired: Desired) -> None:
+    def update(self, desired: ConfigState) -> None:
         """Update the accounts to the given state. Only the first call reads all records."""
         if desired is self._desired:
             return
         old = _View(self._desired, {})
         new = _View(desired, {})
-        changed = list(desired.records.differing(self._desired.records))
+        changed = list(desired.records.changed_keys(self._desired.records))
         for key in self._affected(old, new, changed):
             for view, sign in ((old, -1), (new, 1)):
                 record = view.record(key)
                 for tenant in view.owners(record):
-                    if (tenant == DEFAULT_TENANT) == self._of_default:
-                        self._book(tenant, self._cost(view, record), sign)
+                    if (tenant == DEFAULT_TENANT) == self._for_default:
+                        self._apply_cost(tenant, self._cost(view, record), sign)
         for key in changed:
             if isinstance(claim := new.record(key), DomainClaim):
                 self._domains[claim.app_id].add(key)
@@ -212,7 +212,7 @@ class _Accounts:
         """Return the usage that rollouts reserve. Reductions are ignored, as rollouts can abort."""
         return sum((+self.delta(tenant, change) for change in pending), Counter())
 
-    def _book(self, tenant: str, cost: Account, sign: int) -> None:
+    def _apply_cost(self, tenant: str, cost: Account, sign: int) -> None:
         account = self._accounts[tenant]
         for item, amount in cost.items():
             account[item] += sign * amount
@@ -267,7 +267,7 @@ class _Accounts:
 
 
 def _rules_cost(app_id: str, document: bytes) -> Account:
-    cost: Account = Counter(_Reference(app_id, name) for name in secrets_in(document))
+    cost: Account = Counter(_Reference(app_id, name) for name in find_secret_references(document))
     cost[Quota.STORED_BYTES] = len(document)
     cost[Quota.RULES_BYTES] = len(document)
     document = upgrade_rules(document)
@@ -276,7 +276,7 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
     try:
         rules = json.loads(document)
         upstreams = (rules.get("upstreams") or {}).values()
-        checked = sum(len(one.get("urls") or ()) for one in upstreams if one.get("check"))
+        checked = sum(len(upstream.get("urls") or ()) for upstream in upstreams if upstream.get("check"))
         limits = {json.dumps(entry): entry["rate_limit"] for entry in _limit_entries(rules)}
         windows = [_Window(int(settings["window"])) for settings in limits.values()]
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
@@ -305,7 +305,7 @@ def _windows(account: Account) -> int:
     return sum(isinstance(item, _Window) for item in account)
 
 
-_SHOWN = 5
+_MAX_USERS_IN_MESSAGE = 5
 
 
 class NotEntitled(ChangeRefused):
@@ -313,8 +313,8 @@ class NotEntitled(ChangeRefused):
 
     status = 403
 
-    def __init__(self, tenant: Tenant, bound: str) -> None:
-        message = f"tenant {tenant.tenant} {bound}"
+    def __init__(self, tenant: Tenant, restriction: str) -> None:
+        message = f"tenant {tenant.tenant} {restriction}"
         super().__init__("not_entitled", message, {"tenant": tenant.tenant})
 
 
@@ -332,7 +332,7 @@ class QuotaExceeded(ChangeRefused):
         )
 
 
-PendingChanges = Callable[[Desired, str], Iterable[StateChange]]
+PendingChanges = Callable[[ConfigState, str], Iterable[StateChange]]
 
 
 class Entitlements:
@@ -342,38 +342,38 @@ class Entitlements:
         self._pending = pending
         self._ledger = Ledger()
 
-    def check(self, desired: Desired, change: StateChange) -> None:
+    def check(self, desired: ConfigState, change: StateChange) -> None:
         """Raise ChangeRefused if a change exceeds any tenant's quotas or entitlements."""
-        ruled: set[str] = set()
-        grown: set[str] = set()
+        apps_with_new_rules: set[str] = set()
+        grown_secrets: set[str] = set()
         deleted: list[Secret | Tenant] = []
         for key, record in change.items():
             before = desired.record(key)
             if isinstance(record, App) and record.hostnames:
-                tenant = _tenant_after(desired, change, record.belongs_to)
+                tenant = _tenant_after(desired, change, record.effective_tenant)
                 if tenant.hostnames is not None:
                     check_hostnames(desired, record, tenant, tenant.hostnames)
-            if isinstance(record, RulesHead) or _brings_rules(desired, record):
+            if isinstance(record, RulesHead) or _moves_rules(desired, record):
                 assert isinstance(record, RulesHead | App)
-                ruled.add(record.app_id)
+                apps_with_new_rules.add(record.app_id)
             elif isinstance(record, Secret) and isinstance(before, Secret):
                 if record.size > before.size:
-                    grown.add(key)
+                    grown_secrets.add(key)
             elif record is None and isinstance(before, Secret | Tenant):
                 deleted.append(before)
-        after = desired.after(change)[0] if ruled or grown or deleted else desired
+        after = desired.with_change(change)[0] if apps_with_new_rules or grown_secrets or deleted else desired
         for one in deleted:
             self._check_unused(after, one)
         # A tenant's own record adds no usage, and one change can have a thousand of them.
-        counted = {key: one for key, one in change.items() if kind_of(key) != TENANTS}
+        counted = {key: record for key, record in change.items() if kind_of(key) != TENANTS}
         for name in sorted(tenants_touched(desired, counted)):
             self._check_quotas(desired, change, _tenant_after(desired, change, name))
-        for app_id in sorted(ruled):
+        for app_id in sorted(apps_with_new_rules):
             _check_rules(after, app_id)
-        for app_id in sorted(ruled.union(apps_using(after, grown) if grown else ())):
+        for app_id in sorted(apps_with_new_rules.union(apps_using(after, grown_secrets) if grown_secrets else ())):
             _check_expansion(after, app_id)
 
-    def _check_quotas(self, desired: Desired, change: StateChange, tenant: Tenant) -> None:
+    def _check_quotas(self, desired: ConfigState, change: StateChange, tenant: Tenant) -> None:
         if not (enforced := _enforced(tenant)):
             return
         pending = self._pending(desired, tenant.tenant)
@@ -381,33 +381,33 @@ class Entitlements:
             if quota in enforced and after > tenant.limit(quota):
                 raise QuotaExceeded(tenant, quota, usage=before, needed=after)
 
-    def _check_unused(self, desired: Desired, record: Secret | Tenant) -> None:
+    def _check_unused(self, desired: ConfigState, record: Secret | Tenant) -> None:
         if isinstance(record, Secret):
-            users = sorted(map(subject_of, map(rules_key, apps_using(desired, {record.key}))))
+            users = sorted(map(describe_key, map(rules_key, apps_using(desired, {record.key}))))
         else:
             count = self._ledger.usage(desired, record.tenant)[Quota.APPS]
             users = [f"its apps ({count:,}); delete or move them first"] if count else []
         if users:
-            more = f" and {len(users) - _SHOWN} more" if len(users) > _SHOWN else ""
-            message = f"{subject_of(record.key)} is needed by {', '.join(users[:_SHOWN])}{more}"
+            suffix = f" and {len(users) - _MAX_USERS_IN_MESSAGE} more" if len(users) > _MAX_USERS_IN_MESSAGE else ""
+            message = f"{describe_key(record.key)} is needed by {', '.join(users[:_MAX_USERS_IN_MESSAGE])}{suffix}"
             raise ChangeRefused("in_use", message)
 
 
-def tenant_in(desired: Desired, name: str) -> Tenant:
+def tenant_in(desired: ConfigState, name: str) -> Tenant:
     """Return the record of a tenant, or the defaults if it has none."""
     return desired.get(tenant_key(name), Tenant) or Tenant(name)
 
 
-def _tenant_after(desired: Desired, change: StateChange, name: str) -> Tenant:
+def _tenant_after(desired: ConfigState, change: StateChange, name: str) -> Tenant:
     """Return a tenant's limits, including any that the change itself sets."""
-    found = change.get(tenant_key(name), desired.record(tenant_key(name)))
-    return found if isinstance(found, Tenant) else Tenant(name)
+    record = change.get(tenant_key(name), desired.record(tenant_key(name)))
+    return record if isinstance(record, Tenant) else Tenant(name)
 
 
 def _enforced(tenant: Tenant) -> set[Quota]:
     """Return the quotas of a tenant that apply to the current writer."""
-    by = authorship()
-    if by is not None and not by.rights.sees(None):
+    author = authorship()
+    if author is not None and not author.rights.can_access(None):
         return set(Quota)
     return {
         quota
@@ -417,62 +417,62 @@ def _enforced(tenant: Tenant) -> set[Quota]:
     }
 
 
-def check_hostnames(desired: Desired, app: App, tenant: Tenant, most: int) -> None:
+def check_hostnames(desired: ConfigState, app: App, tenant: Tenant, limit: int) -> None:
     """Raise NotEntitled if an app adds an unverified hostname and exceeds `limit`."""
-    had = (get_app(desired, app.app_id) or App(app.app_id)).hostnames
-    if len(app.hostnames) > most and {*app.hostnames}.difference(had):
-        remedy = "to use your own domain, run: smartgw domains create"
-        raise NotEntitled(tenant, f"is limited to {most} hostnames per app; {remedy}")
+    old_hostnames = (get_app(desired, app.app_id) or App(app.app_id)).hostnames
+    if len(app.hostnames) > limit and {*app.hostnames}.difference(old_hostnames):
+        hint = "to use your own domain, run: smartgw domains create"
+        raise NotEntitled(tenant, f"is limited to {limit} hostnames per app; {hint}")
 
 
-def rules_in(desired: Desired, app_id: str) -> tuple[list[Any], list[Any]]:
+def rules_in(desired: ConfigState, app_id: str) -> tuple[list[Any], list[Any]]:
     """Return the routes of an app and all entries of its plugins, as JSON values."""
     rules: dict[str, Any] = json.loads(get_rules(desired, app_id) or b"{}")
     routes = rules.get("routes") or []
     return routes, [entry for owner in (rules, *routes) for entry in owner.get("plugins") or ()]
 
 
-def _brings_rules(desired: Desired, record: object) -> bool:
+def _moves_rules(desired: ConfigState, record: object) -> bool:
     """Return whether a record moves an app with rules to another tenant."""
     return (
         isinstance(record, App)
-        and app_tenant(desired, record.app_id) != record.belongs_to
+        and app_tenant(desired, record.app_id) != record.effective_tenant
         and rules_key(record.app_id) in desired.records
     )
 
 
-def _check_expansion(desired: Desired, app_id: str) -> None:
+def _check_expansion(desired: ConfigState, app_id: str) -> None:
     """Reject rules whose secrets expand beyond the hard limit, regardless of quotas."""
     sizes = {secret.name: secret.size for secret in app_secrets(desired, app_id)}
-    total = sum(sizes.get(name, 0) for name in secrets_in(get_rules(desired, app_id)))
+    total = sum(sizes.get(name, 0) for name in find_secret_references(get_rules(desired, app_id)))
     if total > MAX_REVEALED_BYTES:
         message = (
-            f"The secrets in the {subject_of(rules_key(app_id))} would expand to {total:,} bytes, "
+            f"The secrets in the {describe_key(rules_key(app_id))} would expand to {total:,} bytes, "
             f"but the maximum is {MAX_REVEALED_BYTES:,}. Use fewer or shorter secrets."
         )
         raise ChangeRefused("secrets_too_large", message)
 
 
-def _check_rules(desired: Desired, app_id: str) -> None:
-    name, subject = app_tenant(desired, app_id), subject_of(rules_key(app_id))
+def _check_rules(desired: ConfigState, app_id: str) -> None:
+    name, subject = app_tenant(desired, app_id), describe_key(rules_key(app_id))
     tenant = None if name is None else desired.record(tenant_key(name))
     if isinstance(tenant, Tenant):
         routes, entries = rules_in(desired, app_id)
         if tenant.routes is not None and len(routes) > tenant.routes:
-            bound = (
+            restriction = (
                 f"is limited to {tenant.routes} routes per app, but the {subject} have "
                 f"{len(routes)}"
             )
-            raise NotEntitled(tenant, bound)
+            raise NotEntitled(tenant, restriction)
         used = {plugin for entry in entries for plugin in entry}
-        if tenant.plugins is not None and (others := used.difference(tenant.plugins)):
+        if tenant.plugins is not None and (disallowed := used.difference(tenant.plugins)):
             allowed = ", ".join(tenant.plugins) or "none"
             raise NotEntitled(
-                tenant, f"may not use the plugin {min(others)}; allowed plugins: {allowed}"
+                tenant, f"may not use the plugin {min(disallowed)}; allowed plugins: {allowed}"
             )
     for secret, key in secret_keys_of(desired, app_id).items():
         if desired.record(key) is None:
-            whose = "--platform" if name is None else f"--tenant {name}"
-            remedy = f"smartgw secrets set {secret} {whose}"
-            message = f"{subject}: secret {secret} does not exist; run: {remedy}"
+            owner_flag = "--platform" if name is None else f"--tenant {name}"
+            hint = f"smartgw secrets set {secret} {owner_flag}"
+            message = f"{subject}: secret {secret} does not exist; run: {hint}"
             raise ChangeRefused("unknown_secret", message, {"secret": secret})

@@ -2,18 +2,18 @@
 
 from collections.abc import Callable, Iterable, Iterator
 
-from smartgw.control.api.operations import Bound
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.dns.records import is_inventory
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.trust import Trust
+from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api import SecretsApi, TenantsApi
 from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
 from smartgw.features.tenants.records import KINDS
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import ChangeCheck, authorship
 from smartgw.state.kinds import HasFile, kind_at
 from smartgw_hosts.registry.records import HostRecord
@@ -34,7 +34,7 @@ class TenantsFeature(Feature):
     )
     kinds = KINDS
 
-    count_rollouts: Callable[[Desired, str], int]
+    count_rollouts: Callable[[ConfigState, str], int]
     """Returns the number of a tenant's rollouts in progress. Set by the rollouts feature."""
     pending_changes: PendingChanges
     """Returns the changes that a tenant's rollouts have yet to store. Set by the
@@ -43,12 +43,12 @@ class TenantsFeature(Feature):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.admission = context.api.admission = TenantAdmission(lambda: context.durable)
+        self.admission = context.api.admission = TenantAdmission(lambda: context.store)
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         context = self.context
         tenants = TenantsApi(
-            lambda: context.durable,
+            lambda: context.store,
             context.audit,
             self.admission,
             self.pending_changes,
@@ -58,18 +58,18 @@ class TenantsFeature(Feature):
 
     async def load(self) -> None:
         context = self.context
-        if context.durable is not None:
+        if context.store is not None:
             hosts = context.feature(HostsFeature)
             checks = tenant_checks(
-                hosts.known.all, hosts.trust, context.acceptance.has_file, self.pending_changes
+                hosts.known.all, hosts.trust, context.applier.has_file, self.pending_changes
             )
             # These run first, so that a forbidden change is refused before it is examined further.
-            context.durable.checks[:0] = checks
+            context.store.checks[:0] = checks
 
 
 def tenant_checks(
     hosts: Callable[[], Iterable[HostRecord]],
-    trust: Trust | None,
+    trust: EnrollmentRegistry | None,
     has_file: HasFile,
     pending: PendingChanges,
 ) -> tuple[ChangeCheck, ...]:
@@ -85,18 +85,18 @@ def tenant_checks(
         check_tenant_suspension,
         SelfService(hosted, has_file).check,
         Entitlements(pending).check,
-        note_tenants,
+        record_affected_tenants,
     )
 
 
-def note_tenants(desired: Desired, change: StateChange) -> None:
+def record_affected_tenants(desired: ConfigState, change: StateChange) -> None:
     """Record which tenants a write affects, so that the call waits only for their gateways."""
-    if (by := authorship()) is not None:
+    if (author := authorship()) is not None:
         for key, record in change.items():
             if is_inventory(key):
                 continue
             # A new app's rules and domains belong to the app's tenant.
             new_app = change.get(kind_at(key).parent(key) or "")
-            for one in (desired.record(key), new_app or record):
-                if one is not None:
-                    by.tenants.update(desired.tenants_of(one) or (None,))
+            for version in (desired.record(key), new_app or record):
+                if version is not None:
+                    author.tenants.update(desired.tenants_of(version) or (None,))

@@ -9,16 +9,16 @@ import math
 from collections.abc import Iterator, Mapping
 
 from smartgw.base.hostnames import wildcard_of
-from smartgw.base.rights import DEFAULT_TENANT, UNBOUNDED, ServiceRights
+from smartgw.base.rights import DEFAULT_TENANT, UNRESTRICTED_RIGHTS, ServiceRights
 from smartgw.features.apps.queries import app_tenant, get_app, get_rules, name_holder
-from smartgw.features.apps.records import APPS, App, app_key, app_of_key, ruled_app
-from smartgw.features.domains.lifecycle import OVER
+from smartgw.features.apps.records import APPS, App, app_key, app_of_key, app_of_rules_key
+from smartgw.features.domains.lifecycle import ENDED_STATES
 from smartgw.features.domains.records import DomainClaim, suspended_holder
 from smartgw.features.tenants.entitlements import rules_in
-from smartgw.routing.access_policy import LlmTerms
+from smartgw.routing.access_policy import LlmPolicy
 from smartgw.routing.model_catalog import Catalog
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 
 _REWRITING_PLUGINS = frozenset(("rewrite", "python"))
@@ -42,53 +42,53 @@ class UnknownApp(ChangeRefused):
         super().__init__("unknown_app", f"app {app_id} not found")
 
 
-def check_grants(desired: Desired, change: StateChange) -> None:
+def check_grants(desired: ConfigState, change: StateChange) -> None:
     """Raise ChangeRefused or NameTaken if a change takes another tenant's name or model."""
-    by = authorship()
-    rights = UNBOUNDED if by is None else by.rights
-    named: list[App] = []
+    author = authorship()
+    rights = UNRESTRICTED_RIGHTS if author is None else author.rights
+    apps_with_hostnames: list[App] = []
     catalogs: set[str] = set()
     moves_app = False
     for key, record in change.items():
         before = desired.record(key)
-        if not rights.sees(None):
+        if not rights.can_access(None):
             _check_owner(rights, before, record)
         if isinstance(record, DomainClaim):
-            _check_claim(desired, record, rights, in_background=by is None)
+            _check_claim(desired, record, rights, in_background=author is None)
         elif isinstance(record, App):
             if record.hostnames:
-                named.append(record)
+                apps_with_hostnames.append(record)
             if _deployments(record):
                 catalogs.add(record.app_id)
-            moves_app |= isinstance(before, App) and before.belongs_to != record.belongs_to
-        elif (app_id := ruled_app(key)) and _deployments(get_app(desired, app_id)):
+            moves_app |= isinstance(before, App) and before.effective_tenant != record.effective_tenant
+        elif (app_id := app_of_rules_key(key)) and _deployments(get_app(desired, app_id)):
             catalogs.add(app_id)
     if moves_app:
         catalogs.update(filter(None, map(app_of_key, desired.listed(APPS))))
-    if not named and not catalogs:
+    if not apps_with_hostnames and not catalogs:
         return
-    after, _ = desired.after(change)
-    for app in named:
+    after, _ = desired.with_change(change)
+    for app in apps_with_hostnames:
         _check_hostnames(desired, after, app, rights)
     for app_id in sorted(catalogs):
-        if rights.sees(None):
+        if rights.can_access(None):
             _check_new_grants(desired, after, app_id, is_written=app_key(app_id) in change)
         else:
             _check_catalog(desired, after, app_id, rights)
 
 
-def shared_deployments(desired: Desired, app: App | None) -> set[Grant]:
+def shared_deployments(desired: ConfigState, app: App | None) -> set[Grant]:
     """Return the deployments of a catalog that run on apps outside its tenant."""
     if app is None:
         return set()
     return {
         grant
         for grant in _deployments(app)
-        if grant[2] != app.app_id and app_tenant(desired, grant[2]) != app.belongs_to
+        if grant[2] != app.app_id and app_tenant(desired, grant[2]) != app.effective_tenant
     }
 
 
-def deployed_apps(desired: Desired) -> Iterator[str]:
+def deployed_apps(desired: ConfigState) -> Iterator[str]:
     """Yield the ids of the apps that catalogs send calls to."""
     apps = desired.listed_records(APPS, App)
     return (deployed for app in apps for _, _, deployed in _deployments(app))
@@ -96,50 +96,50 @@ def deployed_apps(desired: Desired) -> Iterator[str]:
 
 def _check_owner(rights: ServiceRights, before: object, after: object) -> None:
     """Check ownership. A suspended app is frozen so that its names cannot move to another app."""
-    for app, why in (
+    for app, message in (
         (before, "is suspended; only the platform can change or delete it"),
         (after, "can be suspended only by the platform; to stop its traffic, retire it"),
     ):
         if not isinstance(app, App):
             continue
-        if not rights.sees(app.belongs_to):
+        if not rights.can_access(app.effective_tenant):
             raise UnknownApp(app.app_id)
         if app.state is AppState.SUSPENDED:
-            raise NotAllowed("not_allowed", f"app {app.app_id} {why}")
+            raise NotAllowed("not_allowed", f"app {app.app_id} {message}")
 
 
 # ---- names ----
 
 
 def _check_claim(
-    desired: Desired, claim: DomainClaim, rights: ServiceRights, *, in_background: bool
+    desired: ConfigState, claim: DomainClaim, rights: ServiceRights, *, in_background: bool
 ) -> None:
     """Prevent a tenant from releasing a suspended app's domain or moving it to another app."""
     holder = suspended_holder(desired, claim)
     if holder is None:
         return
-    if not rights.sees(None) and (claim.state in OVER) == (claim.app_id == holder):
-        raise _suspended(holder, claim.domain)
+    if not rights.can_access(None) and (claim.state in ENDED_STATES) == (claim.app_id == holder):
+        raise _suspended_error(holder, claim.domain)
     if in_background and claim.served and claim.app_id != holder:
-        raise NameTaken.by(claim.domain, app_key(holder))
+        raise NameTaken.claimed_by(claim.domain, app_key(holder))
 
 
-def _check_hostnames(before: Desired, after: Desired, app: App, rights: ServiceRights) -> None:
+def _check_hostnames(before: ConfigState, after: ConfigState, app: App, rights: ServiceRights) -> None:
     """Reject new hostnames under a wildcard of another tenant or of a suspended app."""
     old = get_app(before, app.app_id)
     for name in sorted({*app.hostnames}.difference(() if old is None else old.hostnames)):
         holder = get_app(after, name_holder(after, wildcard_of(name)) or "")
         if holder is None or holder.app_id == app.app_id:
             continue
-        vouched = app.belongs_to == DEFAULT_TENANT and rights.sees(holder.belongs_to)
-        if holder.belongs_to != app.belongs_to and not vouched:
-            raise NameTaken.by(name, app_key(holder.app_id))
+        is_platform_override = app.effective_tenant == DEFAULT_TENANT and rights.can_access(holder.effective_tenant)
+        if holder.effective_tenant != app.effective_tenant and not is_platform_override:
+            raise NameTaken.claimed_by(name, app_key(holder.app_id))
         takes_over = name_holder(before, name) is None
-        if takes_over and holder.state is AppState.SUSPENDED and not rights.sees(None):
-            raise _suspended(holder.app_id, name)
+        if takes_over and holder.state is AppState.SUSPENDED and not rights.can_access(None):
+            raise _suspended_error(holder.app_id, name)
 
 
-def _suspended(app_id: str, name: str) -> NotAllowed:
+def _suspended_error(app_id: str, name: str) -> NotAllowed:
     message = f"app {app_id} is suspended; only the platform can reassign {name}"
     return NotAllowed("not_allowed", message)
 
@@ -147,14 +147,14 @@ def _suspended(app_id: str, name: str) -> NotAllowed:
 # ---- models ----
 
 
-def _check_catalog(before: Desired, after: Desired, app_id: str, rights: ServiceRights) -> None:
+def _check_catalog(before: ConfigState, after: ConfigState, app_id: str, rights: ServiceRights) -> None:
     """Allow a tenant to keep or remove deployments on other tenants' apps, but not edit them."""
     old = get_app(before, app_id)
     new = get_app(after, app_id)
     shared = {
         grant
         for grant in shared_deployments(after, new)
-        if not rights.sees(app_tenant(after, grant[2]))
+        if not rights.can_access(app_tenant(after, grant[2]))
     }
     if not shared:
         return
@@ -162,54 +162,54 @@ def _check_catalog(before: Desired, after: Desired, app_id: str, rights: Service
     for model, deployment_id, deployed in sorted(shared - granted):
         if all(deployed != known for _, _, known in granted):
             raise UnknownApp(deployed)
-        raise _shared(app_id, f'add model "{model}" as deployment "{deployment_id}" of that app')
+        raise _platform_only_error(app_id, f'add model "{model}" as deployment "{deployment_id}" of that app')
     for model, deployment_id, _ in sorted(shared):
         if _overrides(new, model, deployment_id) != _overrides(old, model, deployment_id):
-            raise _shared(app_id, f'change the llm settings of deployment "{deployment_id}"')
+            raise _platform_only_error(app_id, f'change the llm settings of deployment "{deployment_id}"')
         if _fallback_on(new, model) - _fallback_on(old, model):
             # Calls that fail with these statuses may have run, and would no longer be charged.
-            raise _shared(app_id, f'add to fallback_on of model "{model}"')
-    had = _llm(old)
-    has = _llm(new)
-    if has.model != had.model:
-        raise _shared(app_id, "change llm.model")
-    if has.prices != had.prices:
-        raise _shared(app_id, "change llm.prices")
-    if dict(has.paths).keys() - dict(had.paths).keys():
-        raise _shared(app_id, "add to llm.paths")
-    if action := _discount(had, has):
-        raise _shared(app_id, action)
+            raise _platform_only_error(app_id, f'add to fallback_on of model "{model}"')
+    old_llm = _llm(old)
+    new_llm = _llm(new)
+    if new_llm.model != old_llm.model:
+        raise _platform_only_error(app_id, "change llm.model")
+    if new_llm.prices != old_llm.prices:
+        raise _platform_only_error(app_id, "change llm.prices")
+    if dict(new_llm.paths).keys() - dict(old_llm.paths).keys():
+        raise _platform_only_error(app_id, "add to llm.paths")
+    if action := _discount(old_llm, new_llm):
+        raise _platform_only_error(app_id, action)
     if _app_budget(new) > _app_budget(old):
-        raise _shared(app_id, "raise or remove budget.app")
+        raise _platform_only_error(app_id, "raise or remove budget.app")
     if get_rules(before, app_id) != get_rules(after, app_id) and (
         _rewrites_paths(before, app_id) or _rewrites_paths(after, app_id)
     ):
-        raise _shared(app_id, "change rules that use rewrite, strip_path or python")
+        raise _platform_only_error(app_id, "change rules that use rewrite, strip_path or python")
 
 
-def _discount(had: LlmTerms, has: LlmTerms) -> str | None:
+def _discount(old_llm: LlmPolicy, new_llm: LlmPolicy) -> str | None:
     """Return the change that makes calls cost or reserve less, or None if there is none."""
-    old = had.weights
-    new = has.weights
+    old = old_llm.weights
+    new = new_llm.weights
     if new.input < old.input or new.cached < old.cached or new.output < old.output:
         return "lower llm.weights"
-    if has.bytes_per_token > had.bytes_per_token:
+    if new_llm.bytes_per_token > old_llm.bytes_per_token:
         return "raise llm.bytes_per_token"
-    if has.cap != had.cap:
+    if new_llm.cap != old_llm.cap:
         return "change llm.cap"  # hosts that ignore the field would exceed the reservation
-    prices = dict(had.paths)
-    if any(units < prices[path] for path, units in has.paths):
+    prices = dict(old_llm.paths)
+    if any(units < prices[path] for path, units in new_llm.paths):
         return "lower a price in llm.paths"
     return None
 
 
 def _app_budget(catalog: App | None) -> float:
     """Return the app-wide budget. Per-caller budgets are ignored, as API keys can override them."""
-    budget = None if catalog is None or catalog.terms is None else catalog.terms.budget
+    budget = None if catalog is None or catalog.access is None else catalog.access.budget
     return math.inf if budget is None or budget.app is None else budget.app
 
 
-def _check_new_grants(before: Desired, after: Desired, app_id: str, *, is_written: bool) -> None:
+def _check_new_grants(before: ConfigState, after: ConfigState, app_id: str, *, is_written: bool) -> None:
     """Reject changes that would grant cross-tenant access as a side effect."""
     old = shared_deployments(before, get_app(before, app_id))
     added = shared_deployments(after, get_app(after, app_id)) - old
@@ -235,7 +235,7 @@ def _check_new_grants(before: Desired, after: Desired, app_id: str, *, is_writte
         raise ChangeRefused("would_expose_app", message)
 
 
-def _shared(app_id: str, action: str) -> NotAllowed:
+def _platform_only_error(app_id: str, action: str) -> NotAllowed:
     message = (
         f'The catalog of app "{app_id}" uses an app outside its tenant, so only the platform can '
         f"{action}."
@@ -244,39 +244,39 @@ def _shared(app_id: str, action: str) -> NotAllowed:
 
 
 def _deployments(app: App | None) -> set[Grant]:
-    if app is None or app.terms is None or app.terms.catalog is None:
+    if app is None or app.access is None or app.access.catalog is None:
         return set()
     return {
         (model, deployment.deployment_id, deployment.app_id)
-        for model, deployments in app.terms.catalog.models.items()
+        for model, deployments in app.access.catalog.models.items()
         for deployment in deployments
     }
 
 
 def _catalog(catalog: App | None) -> Catalog:
     assert catalog is not None
-    assert catalog.terms is not None
-    assert catalog.terms.catalog is not None
-    return catalog.terms.catalog
+    assert catalog.access is not None
+    assert catalog.access.catalog is not None
+    return catalog.access.catalog
 
 
 def _overrides(catalog: App | None, model: str, deployment_id: str) -> Mapping[str, object]:
     deployments = _catalog(catalog).models[model]
-    return next(one.llm for one in deployments if one.deployment_id == deployment_id)
+    return next(deployment.llm for deployment in deployments if deployment.deployment_id == deployment_id)
 
 
 def _fallback_on(catalog: App | None, model: str) -> set[int]:
     return set(_catalog(catalog).fallback_on.get(model, ()))
 
 
-def _llm(catalog: App | None) -> LlmTerms:
+def _llm(catalog: App | None) -> LlmPolicy:
     assert catalog is not None
-    assert catalog.terms is not None
-    assert catalog.terms.llm is not None
-    return catalog.terms.llm
+    assert catalog.access is not None
+    assert catalog.access.llm is not None
+    return catalog.access.llm
 
 
-def _rewrites_paths(desired: Desired, app_id: str) -> bool:
+def _rewrites_paths(desired: ConfigState, app_id: str) -> bool:
     routes, plugins = rules_in(desired, app_id)
     strips = any(route.get("strip_path") for route in routes)
     return strips or not all(map(_REWRITING_PLUGINS.isdisjoint, plugins))

@@ -11,13 +11,13 @@ from pydantic import AfterValidator, Field
 
 from smartgw.base.codec import OPTIONAL, Codec, sorted_pairs, stored_as
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name
-from smartgw.control.api.models import Id, Writable, judged
+from smartgw.control.api.models import Id, Writable, checked_by
 from smartgw.features.apps.queries import ROUTING, TENANT_POLICIES, TenantPolicy, apps_using
 from smartgw.features.apps.records import App
 from smartgw.features.apps.rules_upgrade import RENAMED_PLUGINS
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 from smartgw.proxy.plugins.registry import PLUGINS
-from smartgw.state.desired import Desired, Draft, Entry, record_of
+from smartgw.state.desired import ConfigState, Draft, Entry, record_of
 from smartgw.state.kinds import Kind
 
 TENANTS: Final = "tenants"
@@ -80,7 +80,7 @@ class Tenant:
         ]
         | None,
         Writable(
-            list[Annotated[str, judged(_check_plugin)]] | None,
+            list[Annotated[str, checked_by(_check_plugin)]] | None,
             examples=[["headers", "rate_limit"]],
             description=(
                 "The plugins that the tenant's rules may use. If null, all are allowed, but only "
@@ -160,7 +160,7 @@ _SECRET: Final = Codec(
     Secret,
     types={
         "tenant": Id | None,
-        "name": Annotated[str, judged(check_secret_name)],
+        "name": Annotated[str, checked_by(check_secret_name)],
         "sealed": Annotated[str, Field(pattern="^[A-Za-z0-9_-]+$")],
     },
 )
@@ -180,9 +180,9 @@ def _index_tenant(draft: Draft, key: str, _old: Entry | None, new: Entry | None)
             policies.put(name, policy)
 
 
-def _apps_of(desired: Desired, tenants: Set[str]) -> Iterator[str]:
+def _apps_of(desired: ConfigState, tenants: Set[str]) -> Iterator[str]:
     # O(n), but only the operator can suspend a tenant or change its networks.
-    return (app.app_id for app in desired.all_of(App) if app.belongs_to in tenants)
+    return (app.app_id for app in desired.all_of(App) if app.effective_tenant in tenants)
 
 
 KINDS: Final = (

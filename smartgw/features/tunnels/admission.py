@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.routing.tunnels import OpeningNonce
+from smartgw.routing.tunnels import HandshakeNonce
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused, TunnelOpening
+from smartgw_hosts.tunnel.opening import HandshakeReason, HandshakeRefused, TunnelHandshake
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,16 +31,16 @@ class TunnelTrust:
     can_store: bool
     verifier: bool = False
 
-    def knows(self, opening: TunnelOpening) -> bool:
+    def is_enrolled(self, handshake: TunnelHandshake) -> bool:
         """Return whether a handshake identifies an enrolled host and its key (contract 13.12)."""
-        enrollment = (self.enrollments or {}).get(opening.claims.host_id)
-        return enrollment is not None and enrollment.key == opening.description.key
+        enrollment = (self.enrollments or {}).get(handshake.claims.host_id)
+        return enrollment is not None and enrollment.key == handshake.description.key
 
-    def invites(self, opening: TunnelOpening, wall: float) -> bool:
+    def has_valid_token(self, handshake: TunnelHandshake, wall: float) -> bool:
         """Return whether a handshake has a token that can enroll its host at `wall` (Unix time)."""
         try:
-            _valid_token(opening, self, wall)
-        except OpeningRefused:
+            _valid_token(handshake, self, wall)
+        except HandshakeRefused:
             return False
         return True
 
@@ -56,105 +56,105 @@ class Admission:
         unconfirmed: whether the verifier still has to approve the host and its apps.
     """
 
-    opening: TunnelOpening
+    handshake: TunnelHandshake
     apps: tuple[str, ...]
     token: EnrollmentToken | None = None
     unconfirmed: bool = False
 
 
-def judge(
-    opening: TunnelOpening, nonce: OpeningNonce | None, trust: TunnelTrust, now: float, wall: float
+def authorize_handshake(
+    handshake: TunnelHandshake, nonce: HandshakeNonce | None, trust: TunnelTrust, now: float, wall: float
 ) -> Admission:
-    """Validate a handshake. Raises OpeningRefused for the first failed check, in 13.3 order.
+    """Validate a handshake. Raises HandshakeRefused for the first failed check, in 13.3 order.
 
     Args:
         nonce: this connection's nonce, or None if the host did not request one.
         now: monotonic seconds.
         wall: Unix seconds.
     """
-    claims, described = opening.claims, opening.description
+    claims, description = handshake.claims, handshake.description
     host_id = claims.host_id
-    if nonce is None or not nonce.take(opening.nonce, now):
-        raise OpeningRefused(
-            OpeningFault.BAD_NONCE, "the nonce has expired or belongs to another connection"
+    if nonce is None or not nonce.consume(handshake.nonce, now):
+        raise HandshakeRefused(
+            HandshakeReason.BAD_NONCE, "the nonce has expired or belongs to another connection"
         )
-    if opening.cluster != trust.cluster:
+    if handshake.cluster != trust.cluster:
         detail = f"this gateway belongs to cluster {trust.cluster}"
-        raise OpeningRefused(OpeningFault.WRONG_CLUSTER, detail)
-    dialed = parse_address(described.address).host
+        raise HandshakeRefused(HandshakeReason.WRONG_CLUSTER, detail)
+    dialed = parse_address(description.address).host
     if dialed not in trust.names:
         detail = f"{dialed} is not a name of this gateway"
-        raise OpeningRefused(OpeningFault.WRONG_ADDRESS, detail)
+        raise HandshakeRefused(HandshakeReason.WRONG_ADDRESS, detail)
     if trust.enrollments is None:
-        raise OpeningRefused(OpeningFault.NOT_READY, "enrollments have not been loaded yet")
+        raise HandshakeRefused(HandshakeReason.NOT_READY, "enrollments have not been loaded yet")
     enrollment = trust.enrollments.get(host_id)
     if enrollment is not None and enrollment.cluster != trust.cluster:
         enrollment = None
-    issued = (opening.token or "").partition(".")[0] in trust.tokens
+    issued = (handshake.token or "").partition(".")[0] in trust.tokens
     unconfirmed = enrollment is None and trust.verifier and not issued
     if unconfirmed:
-        enrollment = Enrollment(host_id, described.key, trust.cluster, ("*",))
-    if enrollment is None and opening.token is None:
+        enrollment = Enrollment(host_id, description.key, trust.cluster, ("*",))
+    if enrollment is None and handshake.token is None:
         raise not_enrolled()
-    if enrollment is not None and enrollment.key != described.key:
+    if enrollment is not None and enrollment.key != description.key:
         raise not_enrolled()
-    if not opening.is_signed_by(described.key):
-        detail = f"not signed by key {described.key.key_id} for this host and cluster"
-        raise OpeningRefused(OpeningFault.BAD_SIGNATURE, detail)
+    if not handshake.is_signed_by(description.key):
+        detail = f"not signed by key {description.key.key_id} for this host and cluster"
+        raise HandshakeRefused(HandshakeReason.BAD_SIGNATURE, detail)
     token = None
     if enrollment is None:
-        token = _valid_token(opening, trust, wall)
-        enrollment = Enrollment(host_id, described.key, trust.cluster, token.apps)
+        token = _valid_token(handshake, trust, wall)
+        enrollment = Enrollment(host_id, description.key, trust.cluster, token.apps)
     elif enrollment.expires is not None and enrollment.expires <= wall:
-        raise OpeningRefused(OpeningFault.EXPIRED_ENROLLMENT, "the host's enrollment has expired")
-    apps = allowed_apps(enrollment, described.apps)
+        raise HandshakeRefused(HandshakeReason.EXPIRED_ENROLLMENT, "the host's enrollment has expired")
+    apps = allowed_apps(enrollment, description.apps)
     if not unconfirmed:
-        check_boot(opening, trust.boots)
-    return Admission(opening, apps, token, unconfirmed)
+        check_boot(handshake, trust.boots)
+    return Admission(handshake, apps, token, unconfirmed)
 
 
-def check_boot(opening: TunnelOpening, boots: Mapping[str, int]) -> None:
+def check_boot(handshake: TunnelHandshake, boots: Mapping[str, int]) -> None:
     """Raise OpeningRefused if a newer process of the host has tunnels. See `TunnelTrust.boots`.
 
     Call this again after any await. An unapproved host must not learn the result before the
     verifier has approved it.
     """
-    if opening.claims.boot < boots.get(opening.claims.host_id, 0):
+    if handshake.claims.boot < boots.get(handshake.claims.host_id, 0):
         detail = "a newer process of this host is already connected"
-        raise OpeningRefused(OpeningFault.SUPERSEDED_BOOT, detail)
+        raise HandshakeRefused(HandshakeReason.SUPERSEDED_BOOT, detail)
 
 
 def allowed_apps(enrollment: Enrollment, apps: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the apps that a host may serve. Raises OpeningRefused if there are none."""
+    """Return the apps that a host may serve. Raises HandshakeRefused if there are none."""
     found = enrollment.allowed(apps)
     if not found:
-        raise OpeningRefused(
-            OpeningFault.APP_REFUSED, "the host is not allowed to serve any of its apps"
+        raise HandshakeRefused(
+            HandshakeReason.APP_REFUSED, "the host is not allowed to serve any of its apps"
         )
     return found
 
 
-def _valid_token(opening: TunnelOpening, trust: TunnelTrust, wall: float) -> EnrollmentToken:
-    """Validate and return the token of a handshake. Raises OpeningRefused."""
-    token_id, _, secret = (opening.token or "").partition(".")
+def _valid_token(handshake: TunnelHandshake, trust: TunnelTrust, wall: float) -> EnrollmentToken:
+    """Validate and return the token of a handshake. Raises HandshakeRefused."""
+    token_id, _, secret = (handshake.token or "").partition(".")
     token = trust.tokens.get(token_id)
     if token is None or not token.matches(secret):
         raise not_enrolled()
-    if not opening.claims.host_id.startswith(token.prefix):
+    if not handshake.claims.host_id.startswith(token.prefix):
         raise not_enrolled()
-    if token.is_over(wall):
-        raise token_over()
+    if token.is_exhausted(wall):
+        raise token_exhausted()
     if not trust.can_store:
         detail = "the enrollment cannot be stored now"
-        raise OpeningRefused(OpeningFault.STATE_UNAVAILABLE, detail)
+        raise HandshakeRefused(HandshakeReason.STATE_UNAVAILABLE, detail)
     return token
 
 
-def not_enrolled() -> OpeningRefused:
+def not_enrolled() -> HandshakeRefused:
     """Return the single error used for unknown hosts, wrong keys and unknown tokens."""
-    return OpeningRefused(OpeningFault.NOT_ENROLLED, "no such host is enrolled with this key")
+    return HandshakeRefused(HandshakeReason.NOT_ENROLLED, "no such host is enrolled with this key")
 
 
-def token_over() -> OpeningRefused:
+def token_exhausted() -> HandshakeRefused:
     """Return the error for a token that has expired or has no uses left."""
-    return OpeningRefused(OpeningFault.TOKEN_OVER, "the enrollment token is used up or has expired")
+    return HandshakeRefused(HandshakeReason.TOKEN_OVER, "the enrollment token is used up or has expired")

@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from smartgw.cli.client import GATEWAY, WHERE, ApiClient, endpoints
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, ApiClient, endpoints
 from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command
 
@@ -12,7 +12,7 @@ EXAMPLES = f"""\
 Run this on a gateway of the cluster during a key rotation (see docs/clusters.md). The exit code is
 1 while any host, connected or not, has not confirmed the cluster's current keys.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw cluster-keys
   smartgw cluster-keys --json
@@ -71,6 +71,6 @@ def _lines(report: Mapping[str, Any]) -> Iterator[str]:
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
 )

@@ -5,19 +5,19 @@ import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.control.api.operations import Bound
+from smartgw.base.telemetry.problem import Finding
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.handover import Taking
+from smartgw.control.handover import Takeover
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.tunnels.api import ClusterKeysApi
 from smartgw.features.tunnels.data.extension import HANDOVER_BEGAN
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
 from smartgw.features.tunnels.service import HostTunnels
-from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelPlace
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
+from smartgw.state.desired import ConfigState, StateDiff
 
 
 class TunnelsFeature(Feature):
@@ -31,16 +31,16 @@ class TunnelsFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._hosts = context.feature(HostsFeature)
-        self._successors: Sequence[TunnelPlace] = ()
+        self._successors: Sequence[TunnelReplica] = ()
         self.service = HostTunnels(
-            context, self._hosts.state, self._hosts.dialed, on_hosts=self._hosts.known.dialed
+            context, self._hosts.state, self._hosts.dialed, on_hosts=self._hosts.known.apply_tunneled
         )
         self._hosts.tunnel_address = self.service.address_of
-        self._reported_places: tuple[tuple[str, str], ...] = ()
+        self._reported_replicas: tuple[tuple[str, str], ...] = ()
         context.heartbeat.reporters.append(self._report)
         context.handover.on_sync = self._sync
 
-    def routes(self) -> Iterable[Bound]:
+    def routes(self) -> Iterable[BoundOperation]:
         return ClusterKeysApi(self.context, self.service).bounds
 
     async def load(self) -> None:
@@ -49,15 +49,15 @@ class TunnelsFeature(Feature):
     def started(self) -> None:
         self.service.start()
 
-    def apply(self, state: Desired, changed: StateDifference) -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if (changed.of(ENROLLMENTS) or changed.of(TOKENS)) and self._hosts.trust is not None:
-            self._hosts.trust.enroll(self.service.follow(state))
+            self._hosts.trust.enroll(self.service.apply_state(state))
 
     async def stop(self) -> None:
         await self.service.stop()
 
     def missing(self) -> Sequence[str]:
-        return self.service.waits()
+        return self.service.wait_reasons()
 
     def handover_state(self) -> Mapping[str, Any]:
         self._successors = ()
@@ -65,16 +65,16 @@ class TunnelsFeature(Feature):
 
     def _sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Remember the processes of the next generation, and return the current tunnel hosts."""
-        self._successors = [TunnelPlace(str(name), str(url)) for name, url in request["places"]]
+        self._successors = [TunnelReplica(str(name), str(url)) for name, url in request["places"]]
         return {"dialled": self.service.known()}
 
     async def release_sockets(self) -> None:
         self.service.hand_over(self._successors)
 
-    async def take_over(self, taking: Taking) -> None:
+    async def take_over(self, takeover: Takeover) -> None:
         """Make every process hold requests for the tunneled hosts that are about to reconnect."""
-        await taking.sync({"places": [[one.place_id, one.url] for one in self.service.own_places]})
-        expected = taking.state.get("dialled", ())
+        await takeover.sync({"places": [[replica.place_id, replica.url] for replica in self.service.own_replicas]})
+        expected = takeover.state.get("dialled", ())
         self.service.expect(expected)
         if not expected:
             return
@@ -82,21 +82,21 @@ class TunnelsFeature(Feature):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HANDOVER_SECONDS / 2):
                 if plane.slots:
-                    await plane.in_force()
+                    await plane.wait_applied()
                     await plane.refresh()
                 while plane.filling:
                     await asyncio.sleep(0.05)
                     await plane.refresh()
         plane.broadcast(HANDOVER_BEGAN, None)
 
-    def faults(self) -> Iterable[PartFault]:
+    def findings(self) -> Iterable[Finding]:
         return self.service.faults()
 
-    async def check(self, now: float) -> Sequence[PartFault]:
+    async def check(self, now: float) -> Sequence[Finding]:
         # Other gateways direct hosts to the reported replicas, so report changes immediately.
-        places = tuple((one.place_id, one.url) for one in self.service.own_places)
-        if places != self._reported_places:
-            self._reported_places = places
+        replicas = tuple((replica.place_id, replica.url) for replica in self.service.own_replicas)
+        if replicas != self._reported_replicas:
+            self._reported_replicas = replicas
             self.context.heartbeat.report_soon()
         return ()
 
@@ -106,11 +106,11 @@ class TunnelsFeature(Feature):
             "tunnels": {
                 "open": counters.tunnels,
                 "closed": {
-                    str(why): count for why, count in counters.tunnels_closed.items() if count
+                    str(reason): count for reason, count in counters.tunnels_closed.items() if count
                 },
                 "refused": {
-                    str(why): count
-                    for why, count in counters.tunnel_handshakes_rejected.items()
+                    str(reason): count
+                    for reason, count in counters.tunnel_handshakes_rejected.items()
                     if count
                 },
             }
@@ -118,7 +118,7 @@ class TunnelsFeature(Feature):
 
     def _report(self) -> Mapping[str, Any]:
         return {
-            "places": self._reported_places,
-            "tunneled": self.service.hosts.served,
+            "places": self._reported_replicas,
+            "tunneled": self.service.hosts.connected_count,
             "idle": tuple(self.service.idle()),
         }

@@ -26,13 +26,13 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.features.tunnels.admission import not_enrolled, token_over
+from smartgw.features.tunnels.admission import not_enrolled, token_exhausted
 from smartgw.features.tunnels.settings import TunnelsConfig
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import ConfigState, Stored
 from smartgw.state.interface import (
     ChangeRefused,
     Conflict,
-    DurableState,
+    StateStore,
     NameTaken,
     StateUnavailable,
 )
@@ -42,16 +42,16 @@ from smartgw_hosts.protocol.ids import check_app_id
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import end
-from smartgw_hosts.tunnel.opening import OpeningFault, OpeningRefused
+from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tunnel.opening import HandshakeReason, HandshakeRefused
 
-FRESH_SECONDS: Final = 300.0
+FRESH_APPROVAL_SECONDS: Final = 300.0
 """How long an approval is cached before the verifier is queried again."""
-KEPT_SECONDS: Final = 3_600.0
+STALE_APPROVAL_SECONDS: Final = 3_600.0
 """How long the last approval remains valid while the verifier is unavailable."""
 _RETRY_SECONDS: Final = 15.0
 """Interval between retries for a host while the verifier is unavailable."""
-_AT_ONCE: Final = 32
+_RENEWAL_BATCH_SIZE: Final = 32
 """Verifier requests per batch. Two batches per second are enough to renew 19,000 hosts."""
 
 
@@ -71,7 +71,7 @@ class _Verified:
         self.claim = claim
         self.enrollment = enrollment
         self.confirmed = now
-        self.due = now + FRESH_SECONDS
+        self.due = now + FRESH_APPROVAL_SECONDS
 
 
 class VerifiedHosts:
@@ -98,7 +98,7 @@ class VerifiedHosts:
         if found is not None and found.claim == claim:
             del self._hosts[claim.host_id]
 
-    def counts(self, claim: HostClaim, now: float, *, away: bool = False) -> bool:
+    def is_approved(self, claim: HostClaim, now: float, *, unavailable: bool = False) -> bool:
         """Return whether a cached approval is enough to open a new tunnel.
 
         `unavailable` means that the verifier cannot be reached, which extends the approval.
@@ -106,22 +106,22 @@ class VerifiedHosts:
         found = self._hosts.get(claim.host_id)
         if found is None or found.claim.key != claim.key:
             return False
-        if away:
-            return now < found.confirmed + KEPT_SECONDS
-        return found.claim == claim and now < found.confirmed + FRESH_SECONDS
+        if unavailable:
+            return now < found.confirmed + STALE_APPROVAL_SECONDS
+        return found.claim == claim and now < found.confirmed + FRESH_APPROVAL_SECONDS
 
-    def due(self, standing: Container[str], now: float) -> list[HostClaim]:
+    def due(self, connected: Container[str], now: float) -> list[HostClaim]:
         """Return the hosts due for reverification. `connected` holds the IDs of hosts
         with tunnels.
         """
         found: list[HostClaim] = []
         for host_id, host in list(self._hosts.items()):
-            if now < host.due or len(found) == _AT_ONCE:
+            if now < host.due or len(found) == _RENEWAL_BATCH_SIZE:
                 continue
-            if host_id in standing:
+            if host_id in connected:
                 host.due = now + _RETRY_SECONDS
                 found.append(host.claim)
-            elif now >= host.confirmed + KEPT_SECONDS:
+            elif now >= host.confirmed + STALE_APPROVAL_SECONDS:
                 del self._hosts[host_id]
         return found
 
@@ -147,7 +147,7 @@ class JoinRequest:
     key: PublicKey
     apps: tuple[str, ...]
     decided: bool = False
-    refusal: OpeningRefused | None = None
+    refusal: HandshakeRefused | None = None
 
 
 class JoinWriter:
@@ -168,11 +168,11 @@ class JoinWriter:
         self._waiting: list[JoinRequest] = []
         self._writing = asyncio.Lock()
 
-    async def join(self, durable: DurableState, request: JoinRequest) -> None:
+    async def join(self, durable: StateStore, request: JoinRequest) -> None:
         """Enroll a host and register its apps.
 
         Raises:
-            OpeningRefused: the token or the host id is no longer available, or the write failed.
+            HandshakeRefused: the token or the host id is no longer available, or the write failed.
         """
         self._waiting.append(request)
         try:
@@ -184,7 +184,7 @@ class JoinWriter:
         if request.refusal is not None:
             raise request.refusal
 
-    async def _write_batch(self, durable: DurableState, token: EnrollmentToken) -> None:
+    async def _write_batch(self, durable: StateStore, token: EnrollmentToken) -> None:
         batch = [
             request
             for request in self._waiting
@@ -195,14 +195,14 @@ class JoinWriter:
         except (ChangeRefused, StateUnavailable) as error:
             detail = f"{error}; try again"
             for request in batch:
-                request.refusal = OpeningRefused(OpeningFault.STATE_UNAVAILABLE, detail)
+                request.refusal = HandshakeRefused(HandshakeReason.STATE_UNAVAILABLE, detail)
         apps: set[str] = set()
         for request in batch:
             request.decided = True
             if request.refusal is None:
                 apps.update(apps_to_register(request, self._settings()))
         for app_id in sorted(apps):
-            if app_key(app_id) in durable.desired.records:
+            if app_key(app_id) in durable.state.records:
                 continue
             try:
                 # Revision 0 only creates, so an existing app keeps its tenant and its settings.
@@ -217,10 +217,10 @@ class JoinWriter:
             else:
                 _log.info("app %a was registered by token %s", app_id, token.token_id)
 
-    async def _enroll(self, durable: DurableState, key: str, batch: Sequence[JoinRequest]) -> None:
+    async def _enroll(self, durable: StateStore, key: str, batch: Sequence[JoinRequest]) -> None:
         """Store a batch and set its refusals. Raises ChangeRefused, StateUnavailable."""
         for _ in range(_MAX_ATTEMPTS):
-            stored = durable.desired.stored(key)
+            stored = durable.state.stored(key)
             if not isinstance(stored, Stored) or not isinstance(stored.record, EnrollmentToken):
                 for request in batch:
                     request.refusal = not_enrolled()
@@ -230,7 +230,7 @@ class JoinWriter:
                 try:
                     token = _with_host(token, request, self._enrollments(), now=time.time())
                     request.refusal = None
-                except OpeningRefused as refusal:
+                except HandshakeRefused as refusal:
                     request.refusal = refusal
             if token == stored.record:
                 return
@@ -239,7 +239,7 @@ class JoinWriter:
                 return
             except Conflict:
                 await asyncio.sleep(random.uniform(0, _MAX_BACKOFF_SECONDS))
-                await durable.look()
+                await durable.sync()
         raise StateUnavailable("other gateways keep changing the token's record")
 
 
@@ -250,7 +250,7 @@ def _with_host(
     *,
     now: float,
 ) -> EnrollmentToken:
-    """Return the token with the host enrolled. `now` is in Unix seconds. Raises OpeningRefused."""
+    """Return the token with the host enrolled. `now` is in Unix seconds. Raises HandshakeRefused."""
     if token.digest != request.token.digest:
         raise not_enrolled()  # the token was replaced after the request was checked
     key = dict(token.hosts).get(request.host_id)
@@ -260,8 +260,8 @@ def _with_host(
         if key != request.key:
             raise not_enrolled()
         return token  # another tunnel of the same host came first
-    if token.is_over(now):
-        raise token_over()
+    if token.is_exhausted(now):
+        raise token_exhausted()
     return token.enroll(request.host_id, request.key)
 
 
@@ -275,7 +275,7 @@ def apps_to_register(request: JoinRequest, settings: Settings) -> list[str]:
     return [app for app in apps if "*" not in app][:_MAX_REGISTERED]
 
 
-def app_url(app_id: str, desired: Desired | None, settings: Settings) -> str:
+def app_url(app_id: str, desired: ConfigState | None, settings: Settings) -> str:
     """Return the URL of an app at this gateway's listeners, or "" if it has no public URL."""
     if desired is not None and is_internal_app(desired, app_id):
         return ""
@@ -303,13 +303,13 @@ def app_url(app_id: str, desired: Desired | None, settings: Settings) -> str:
     return f"{origin}/"
 
 
-_SECONDS: Final = 5.0
+_VERIFIER_TIMEOUT: Final = 5.0
 """Timeout for a verifier response. The host itself waits ten seconds."""
-_BYTES: Final = 65_536
+_MAX_RESPONSE_BYTES: Final = 65_536
 _DENIALS: Final = frozenset((403, 404))
 
 
-class _VerifierAway(Exception):
+class _VerifierUnavailable(Exception):
     """The verifier returned neither an approval nor a denial."""
 
 
@@ -320,58 +320,58 @@ class HostVerifier:
         self._settings = settings
         self._hosts = VerifiedHosts()
         self._resolver = CachingResolver()
-        self._asking: set[asyncio.Task[None]] = set()
+        self._renewals: set[asyncio.Task[None]] = set()
         self._warn = RateLimitedLogger(60.0, _log)
 
     @property
-    def is_set(self) -> bool:
+    def is_configured(self) -> bool:
         """Whether a verifier is configured."""
         return self._settings().section(TunnelsConfig).verifier_url is not None
 
     def enrollment(self, host_id: str) -> Enrollment | None:
         """Return the enrollment of a host that the verifier has confirmed, or None."""
-        return self._hosts.enrollment(host_id) if self.is_set else None
+        return self._hosts.enrollment(host_id) if self.is_configured else None
 
     async def verify(self, claim: HostClaim) -> Enrollment:
-        """Return the enrollment of a host that wants to open a tunnel. Raises OpeningRefused."""
+        """Return the enrollment of a host that wants to open a tunnel. Raises HandshakeRefused."""
         hosts, found = self._hosts, None
-        if hosts.counts(claim, time.monotonic()):
+        if hosts.is_approved(claim, time.monotonic()):
             found = hosts.enrollment(claim.host_id)
         else:
             try:
-                found = await self._ask(claim)
-            except _VerifierAway:
-                if not hosts.counts(claim, time.monotonic(), away=True):
+                found = await self._query(claim)
+            except _VerifierUnavailable:
+                if not hosts.is_approved(claim, time.monotonic(), unavailable=True):
                     detail = "the host verifier is unavailable"
-                    raise OpeningRefused(OpeningFault.STATE_UNAVAILABLE, detail) from None
+                    raise HandshakeRefused(HandshakeReason.STATE_UNAVAILABLE, detail) from None
                 found = hosts.enrollment(claim.host_id)
         if found is None:
             raise not_enrolled()
         return found
 
-    def renew(self, standing: Container[str]) -> None:
+    def renew(self, connected: Container[str]) -> None:
         """Reverify connected hosts whose approval is about to go stale."""
-        if len(self._hosts) and self.is_set:
-            for claim in self._hosts.due(standing, time.monotonic()):
-                task = asyncio.create_task(self._ask_again(claim), name="verifier")
-                self._asking.add(task)
-                task.add_done_callback(self._asking.discard)
+        if len(self._hosts) and self.is_configured:
+            for claim in self._hosts.due(connected, time.monotonic()):
+                task = asyncio.create_task(self._reverify(claim), name="verifier")
+                self._renewals.add(task)
+                task.add_done_callback(self._renewals.discard)
 
     async def stop(self) -> None:
         """Cancel pending verifier requests."""
-        await end(*self._asking)
+        await cancel_and_wait(*self._renewals)
 
-    async def _ask_again(self, claim: HostClaim) -> None:
-        with contextlib.suppress(_VerifierAway):  # an unavailable verifier never closes tunnels
-            await self._ask(claim)
+    async def _reverify(self, claim: HostClaim) -> None:
+        with contextlib.suppress(_VerifierUnavailable):  # an unavailable verifier never closes tunnels
+            await self._query(claim)
 
-    async def _ask(self, claim: HostClaim) -> Enrollment | None:
+    async def _query(self, claim: HostClaim) -> Enrollment | None:
         """Query the verifier and cache the result. Raises _VerifierUnavailable."""
         try:
-            apps = await self._answer(claim)
-        except _VerifierAway as away:
+            apps = await self._fetch_apps(claim)
+        except _VerifierUnavailable as error:
             self._warn(
-                logging.WARNING, "away", f"tunnels.verifier_url {away}; using its cached responses"
+                logging.WARNING, "away", f"tunnels.verifier_url {error}; using its cached responses"
             )
             raise
         if apps is None:
@@ -381,33 +381,33 @@ class HostVerifier:
         self._hosts.confirm(claim, enrollment, time.monotonic())
         return enrollment
 
-    async def _answer(self, claim: HostClaim) -> tuple[str, ...] | None:
+    async def _fetch_apps(self, claim: HostClaim) -> tuple[str, ...] | None:
         """Return the apps that a host may serve, or None if denied. Raises _VerifierUnavailable."""
-        own = self._settings().section(TunnelsConfig)
-        asked = {
+        config = self._settings().section(TunnelsConfig)
+        payload = {
             "cluster": self._settings().cluster,
             "host": claim.host_id,
             "key": claim.key.text,
             "token": claim.token,
         }
         try:
-            path = own.verifier_token_file
+            path = config.verifier_token_file
             token = "" if path is None else path.read_text().strip()
             status, body, _ = await fetch(
-                own.verifier_url or "", self._resolver, _BYTES, _SECONDS, asked=asked, token=token
+                config.verifier_url or "", self._resolver, _MAX_RESPONSE_BYTES, _VERIFIER_TIMEOUT, json_body=payload, token=token
             )
         except TimeoutError:
-            raise _VerifierAway(f"did not respond within {_SECONDS:g} s") from None
+            raise _VerifierUnavailable(f"did not respond within {_VERIFIER_TIMEOUT:g} s") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise _VerifierAway(f"is unreachable ({type(error).__name__})") from None
+            raise _VerifierUnavailable(f"is unreachable ({type(error).__name__})") from None
         if status in _DENIALS:
             return None
         if status != 200:
-            raise _VerifierAway(f"returned status {status}")
+            raise _VerifierUnavailable(f"returned status {status}")
         try:
             apps = parse_object(body)["apps"]
             if not isinstance(apps, list):
                 raise ValueError
             return check_patterns(tuple(map(check_app_id, apps)))
         except (LookupError, ValueError):
-            raise _VerifierAway('returned no valid "apps" list') from None
+            raise _VerifierUnavailable('returned no valid "apps" list') from None

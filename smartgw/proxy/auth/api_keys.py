@@ -20,13 +20,13 @@ from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind
 from smartgw_hosts.http.syntax import is_token
 from smartgw_hosts.protocol.enrollment import allows
 
-EVERYTHING: Final = "* /*"
-MAX_SCOPE: Final = 1_024
+UNRESTRICTED_SCOPE: Final = "* /*"
+MAX_SCOPE_LENGTH: Final = 1_024
 """Maximum length of a scope, in characters."""
-_ALL: Final = b"/"
+_ROOT_PATH: Final = b"/"
 # Backends differ in how they decode escapes, merge slashes, resolve dot segments and strip path
 # parameters.
-_ODD: Final = re.compile(
+_AMBIGUOUS_PATH: Final = re.compile(
     rb"[^\x21-\x7e]|//|[\\;]|/\.\.?(?=/|\Z)|%(?![0-9A-Fa-f]{2})"
     rb"|%(?:[01].|25|2[D-Fd-f]|3[0-9Bb]|4[1-9A-Fa-f]|5[0-9ACFacf]|6[1-9A-Fa-f]|7[0-9AEFaef])"
 )
@@ -38,45 +38,45 @@ class Scope:
 
     methods: frozenset[bytes] | None
     path: bytes
-    below: bool
+    is_prefix: bool
 
 
 @lru_cache(maxsize=4_096)
-def read_scope(text: str) -> Scope:
+def parse_scope(text: str) -> Scope:
     """Parse a scope. Raises ValueError."""
-    named, space, path = text.partition(" ")
-    methods = named.encode().split(b",")
-    if not space or len(text) > MAX_SCOPE or path[:1] != "/":
+    method_list, space, path = text.partition(" ")
+    methods = method_list.encode().split(b",")
+    if not space or len(text) > MAX_SCOPE_LENGTH or path[:1] != "/":
         raise ValueError('must be a list of methods followed by a path, such as "GET,POST /v1/*"')
-    if named != "*" and not all(is_token(one) and one.isupper() for one in methods):
+    if method_list != "*" and not all(is_token(method) and method.isupper() for method in methods):
         raise ValueError("methods must be uppercase and separated by commas, or * for all methods")
-    below = path.endswith("/*")
-    plain = path.encode().removesuffix(b"*") if below else path.encode()
-    if b"?" in plain or _ODD.search(plain):
+    is_prefix = path.endswith("/*")
+    raw_path = path.encode().removesuffix(b"*") if is_prefix else path.encode()
+    if b"?" in raw_path or _AMBIGUOUS_PATH.search(raw_path):
         raise ValueError(
             "the path can never match a request; use a normalized path without a query string"
         )
-    return Scope(None if named == "*" else frozenset(methods), plain, below)
+    return Scope(None if method_list == "*" else frozenset(methods), raw_path, is_prefix)
 
 
-def is_odd(path: bytes) -> bool:
+def is_ambiguous_path(path: bytes) -> bool:
     """Return whether backends could interpret a path differently. True for `*`."""
-    return path[:1] != b"/" or _ODD.search(path) is not None
+    return path[:1] != b"/" or _AMBIGUOUS_PATH.search(path) is not None
 
 
-def may_use(scopes: Iterable[str], method: bytes, target: bytes) -> bool:
+def scopes_allow(scopes: Iterable[str], method: bytes, target: bytes) -> bool:
     """Return whether any of the scopes allows this method and target."""
-    path, odd = target.partition(b"?")[0], None
+    path, ambiguous = target.partition(b"?")[0], None
     for text in scopes:
-        scope = read_scope(text)
-        wanted = b"GET" if method == b"HEAD" and method not in (scope.methods or ()) else method
-        if scope.methods is not None and wanted not in scope.methods:
+        scope = parse_scope(text)
+        effective_method = b"GET" if method == b"HEAD" and method not in (scope.methods or ()) else method
+        if scope.methods is not None and effective_method not in scope.methods:
             continue
-        if scope.below and scope.path == _ALL:
+        if scope.is_prefix and scope.path == _ROOT_PATH:
             return True
-        if odd is None:
-            odd = is_odd(path)
-        if not odd and (path.startswith(scope.path) if scope.below else path == scope.path):
+        if ambiguous is None:
+            ambiguous = is_ambiguous_path(path)
+        if not ambiguous and (path.startswith(scope.path) if scope.is_prefix else path == scope.path):
             return True
     return False
 
@@ -84,10 +84,10 @@ def may_use(scopes: Iterable[str], method: bytes, target: bytes) -> bool:
 PREFIX: Final = "sgw_"
 ID_ALPHABET: Final = "0123456789abcdefghijklmnopqrstuvwxyz"
 ALPHABET: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
-_TEXT: Final = re.compile(r"(sgw_([0-9a-z]{12})_[0-9A-Za-z]{32})([0-9A-Za-z]{6})")
-_CHECK: Final = 6
+_KEY_PATTERN: Final = re.compile(r"(sgw_([0-9a-z]{12})_[0-9A-Za-z]{32})([0-9A-Za-z]{6})")
+_CHECKSUM_LENGTH: Final = 6
 # Compared when the key does not exist, so that response timing reveals nothing (14.8).
-_NOBODYS: Final = "0" * 64
+_DUMMY_DIGEST: Final = "0" * 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +109,7 @@ class ApiKey:
     key_id: str
     digest: str
     apps: tuple[str, ...]
-    scopes: tuple[str, ...] = (EVERYTHING,)
+    scopes: tuple[str, ...] = (UNRESTRICTED_SCOPE,)
     models: tuple[str, ...] = ("*",)
     groups: tuple[str, ...] = ()
     budget: UnitBudgets | None = None
@@ -131,24 +131,24 @@ class ApiKey:
         )
 
 
-def make_text(key_id: str, secret: str) -> str:
+def format_api_key(key_id: str, secret: str) -> str:
     """Build the full key string. `secret` is 32 characters from `ALPHABET`."""
     text = f"{PREFIX}{key_id}_{secret}"
-    return text + _check_of(text)
+    return text + _checksum(text)
 
 
-def digest_of(text: str) -> str:
+def api_key_digest(text: str) -> str:
     """Return the hex SHA-256 digest of a key string."""
     return sha256(text.encode()).hexdigest()
 
 
-def id_in(text: str) -> str | None:
+def parse_key_id(text: str) -> str | None:
     """Return the ID in a key string, or None if the format or checksum is invalid."""
-    found = _TEXT.fullmatch(text)
-    return found[2] if found is not None and _check_of(found[1]) == found[3] else None
+    match = _KEY_PATTERN.fullmatch(text)
+    return match[2] if match is not None and _checksum(match[1]) == match[3] else None
 
 
-def judge_key(
+def verify_key(
     text: str, key: ApiKey | None, app_id: str, tenant: str, now: float
 ) -> CallerRefusal | None:
     """Return why a key is rejected for an app, or None if it is accepted.
@@ -160,38 +160,38 @@ def judge_key(
         tenant: the app's tenant.
         now: Unix seconds.
     """
-    digest = digest_of(text)
-    present, before = _NOBODYS, _NOBODYS
+    digest = api_key_digest(text)
+    current_digest, previous_digest = _DUMMY_DIGEST, _DUMMY_DIGEST
     if key is not None:
-        present, before = key.digest, _NOBODYS if key.before is None else key.before[0]
-    is_present = hmac.compare_digest(digest, present)
-    is_before = hmac.compare_digest(digest, before)
-    if key is None or not (is_present or is_before) or key.tenant != tenant:
+        current_digest, previous_digest = key.digest, _DUMMY_DIGEST if key.before is None else key.before[0]
+    matches_current = hmac.compare_digest(digest, current_digest)
+    matches_previous = hmac.compare_digest(digest, previous_digest)
+    if key is None or not (matches_current or matches_previous) or key.tenant != tenant:
         return CallerRefusal(Reason.UNAUTHORIZED)
-    return refusal_of(key, end_of(key, text), app_id, now)
+    return check_key_access(key, key_expiry(key, text), app_id, now)
 
 
-def end_of(key: ApiKey, text: str) -> float | None:
+def key_expiry(key: ApiKey, text: str) -> float | None:
     """Return when the current or previous key string expires (Unix seconds), or None."""
-    if key.before is None or digest_of(text) == key.digest:
+    if key.before is None or api_key_digest(text) == key.digest:
         return key.expires
     return key.before[1] if key.expires is None else min(key.expires, key.before[1])
 
 
-def refusal_of(key: ApiKey, ends: float | None, app_id: str, now: float) -> CallerRefusal | None:
+def check_key_access(key: ApiKey, expires_at: float | None, app_id: str, now: float) -> CallerRefusal | None:
     """Return why an authenticated key is rejected for an app, or None if it is allowed."""
     if key.revoked is not None:
         return CallerRefusal(Reason.CREDENTIAL_REVOKED)
-    if ends is not None and now >= ends:
+    if expires_at is not None and now >= expires_at:
         return CallerRefusal(Reason.CREDENTIAL_EXPIRED)
     if not allows(key.apps, app_id):
         return CallerRefusal(Reason.NOT_ALLOWED, "the API key is not authorized for this app")
     return None
 
 
-def _check_of(text: str) -> str:
+def _checksum(text: str) -> str:
     number, digits = zlib.crc32(text.encode()), ""
-    for _ in range(_CHECK):
+    for _ in range(_CHECKSUM_LENGTH):
         number, digit = divmod(number, len(ALPHABET))
         digits = ALPHABET[digit] + digits
     return digits

@@ -15,42 +15,42 @@ from smartgw.base.errors import Reason
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.proxy.auth.api_keys import (
-    EVERYTHING,
+    UNRESTRICTED_SCOPE,
     PREFIX,
     ApiKey,
-    digest_of,
-    end_of,
-    id_in,
-    judge_key,
-    may_use,
-    refusal_of,
+    api_key_digest,
+    key_expiry,
+    parse_key_id,
+    verify_key,
+    scopes_allow,
+    check_key_access,
 )
 from smartgw.proxy.auth.issued_tokens import IssuedTokens
 from smartgw.proxy.plugins import consumers
-from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.consumer import (
     WRONG_KIND,
     CallerRefusal,
     Consumer,
     ConsumerKind,
     ValidCredential,
-    is_for,
-    may_ask,
+    accepts_consumer,
+    may_use_model,
     rule_for,
 )
-from smartgw.routing.credentials import SUBPROTOCOL, ShownCredential, has_key, shown, without_keys
+from smartgw.routing.credentials import SUBPROTOCOL, PresentedCredential, has_key, extract_credential, without_keys
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import RequestHead
 
-CHECK_SECONDS: Final = 0.5
+CHECK_INTERVAL_SECONDS: Final = 0.5
 
 _UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
 _REVOKED: Final = CallerRefusal(Reason.CREDENTIAL_REVOKED)
 _EXPIRED: Final = CallerRefusal(Reason.CREDENTIAL_EXPIRED)
-_NARROWED: Final = CallerRefusal(Reason.NOT_ALLOWED, "the key no longer allows this request")
+_NO_LONGER_ALLOWED: Final = CallerRefusal(Reason.NOT_ALLOWED, "the key no longer allows this request")
 
 
 class CredentialWatch:
@@ -72,7 +72,7 @@ class CredentialWatch:
         self._is_trusted = is_trusted
         # The value is set once a request must end, because it may not be possible to end it yet.
         self._open: dict[Exchange, CallerRefusal | None] = {}
-        self._checked: Snapshot | None = None
+        self._checked_snapshot: Snapshot | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, exchange: Exchange) -> None:
@@ -94,22 +94,22 @@ class CredentialWatch:
 
     def refusal(self, exchange: Exchange) -> CallerRefusal | None:
         """Return why a suspended request may not resume, or None if it may."""
-        return self._open.get(exchange) or self._lapsed(exchange, time.time())
+        return self._open.get(exchange) or self._check_expiry(exchange, time.time())
 
-    def take_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
+    def update_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
         """Terminate open requests that changed or deleted API keys no longer allow."""
         now = time.time()
-        for exchange, earlier in list(self._open.items()):
+        for exchange, pending_refusal in list(self._open.items()):
             consumer = exchange.consumer
             if consumer is None or consumer.kind is not ConsumerKind.KEY:
                 continue
-            if earlier is None and consumer.name in changes:
+            if pending_refusal is None and consumer.name in changes:
                 refusal = _apply_key(exchange, consumer, changes[consumer.name], now)
                 if refusal is not None:
                     self._end(exchange, refusal)
 
     def _schedule(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check_all)
+        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_SECONDS, self._check_all)
 
     def _check_all(self) -> None:
         self._timer = None
@@ -118,23 +118,23 @@ class CredentialWatch:
         self._schedule()
         now = time.time()
         snapshot = self._snapshot()
-        apps_changed = snapshot is not self._checked
-        self._checked = snapshot
-        for exchange, earlier in list(self._open.items()):
+        apps_changed = snapshot is not self._checked_snapshot
+        self._checked_snapshot = snapshot
+        for exchange, pending_refusal in list(self._open.items()):
             if exchange.relay is not None and exchange.relay.closed:
                 self._open.pop(exchange, None)
                 continue
-            refusal = earlier or self._lapsed(exchange, now)
+            refusal = pending_refusal or self._check_expiry(exchange, now)
             if refusal is None and apps_changed:
                 refusal = _app_refusal(exchange, snapshot)
             if refusal is not None:
                 self._end(exchange, refusal)
 
-    def _lapsed(self, exchange: Exchange, now: float) -> CallerRefusal | None:
+    def _check_expiry(self, exchange: Exchange, now: float) -> CallerRefusal | None:
         credential = exchange.credential
         if credential is None:
             return None
-        if credential.ends is not None and now >= credential.ends:
+        if credential.expires_at is not None and now >= credential.expires_at:
             return _EXPIRED
         return _UNAUTHORIZED if credential.issuer and not self._is_trusted(credential) else None
 
@@ -150,7 +150,7 @@ class CredentialWatch:
         self._open[exchange] = refusal
         # If the response is waiting for a plugin, a later check terminates it.
         if not exchange.stopped:
-            self._handler.run(exchange, self._handler.give_up, refusal.reason, refusal.detail)
+            self._handler.run(exchange, self._handler.fail, refusal.reason, refusal.detail)
 
 
 def requires_caller(routed: Routed | None) -> bool:
@@ -161,77 +161,77 @@ def requires_caller(routed: Routed | None) -> bool:
 
 
 def _apply_key(
-    exchange: Exchange, before: Consumer, key: ApiKey | None, now: float
+    exchange: Exchange, old_consumer: Consumer, key: ApiKey | None, now: float
 ) -> CallerRefusal | None:
     """Re-check a request against its updated key. Return why it must end, or None."""
     credential = exchange.credential
     assert credential is not None
     if key is None or key.revoked is not None:
         return _REVOKED
-    after = exchange.consumer = key.consumer
-    if exchange.mark is not None:
+    new_consumer = exchange.consumer = key.consumer
+    if exchange.forward_token is not None:
         # Only the forwarding gateway knows the key's text and the app that the client called.
-        credential.ends = key.expires
+        credential.expires_at = key.expires
         return None
     if credential.digest == key.digest:
-        credential.ends = key.expires
+        credential.expires_at = key.expires
     elif key.before is not None and credential.digest == key.before[0]:
-        credential.ends = min(key.before[1], key.expires or key.before[1])
+        credential.expires_at = min(key.before[1], key.expires or key.before[1])
     else:
         return _EXPIRED
     vhost = exchange.vhost
     assert vhost is not None
     if key.tenant != (vhost.tenant or DEFAULT_TENANT):
         return _UNAUTHORIZED
-    refusal = refusal_of(key, credential.ends, vhost.app_id, now)
+    refusal = check_key_access(key, credential.expires_at, vhost.app_id, now)
     if refusal is not None:
         return refusal
     request = exchange.request
     routed = exchange.routed
-    if not may_use(key.scopes, request.method, request.target):
-        return _NARROWED
-    if requires_caller(routed) and not before.groups <= after.groups:
-        return _NARROWED
+    if not scopes_allow(key.scopes, request.method, request.target):
+        return _NO_LONGER_ALLOWED
+    if requires_caller(routed) and not old_consumer.groups <= new_consumer.groups:
+        return _NO_LONGER_ALLOWED
     deployed = None if routed is None else routed.deployed
-    return None if deployed is None or may_ask(after, deployed.model) else _NARROWED
+    return None if deployed is None or may_use_model(new_consumer, deployed.model) else _NO_LONGER_ALLOWED
 
 
 def _app_refusal(exchange: Exchange, snapshot: Snapshot) -> CallerRefusal | None:
     """Return why the app's current policy no longer admits the caller, or None."""
     vhost = exchange.vhost
     consumer = exchange.consumer
-    if vhost is None or consumer is None or exchange.mark is not None:
+    if vhost is None or consumer is None or exchange.forward_token is not None:
         return None
     current = snapshot.app(vhost.app_id)
     if current is None:
         return None
-    moved = (current.tenant or DEFAULT_TENANT) != (vhost.tenant or DEFAULT_TENANT)
-    if moved and consumer.kind is ConsumerKind.KEY:
+    tenant_changed = (current.tenant or DEFAULT_TENANT) != (vhost.tenant or DEFAULT_TENANT)
+    if tenant_changed and consumer.kind is ConsumerKind.KEY:
         return _UNAUTHORIZED
-    terms = current.policy.terms
-    if terms is None or terms is vhost.policy.terms or exchange.inside:
+    access = current.policy.access
+    if access is None or access is vhost.policy.access or exchange.private:
         return None
-    if terms.internal:
+    if access.internal:
         return _UNAUTHORIZED
-    if is_for(terms, consumer):
+    if accepts_consumer(access, consumer):
         return None
     if consumer.kind is not ConsumerKind.TOKEN:
         return WRONG_KIND
-    other_role = rule_for(terms.issuers, consumer.issuer, consumer.name, consumer.groups)
-    return WRONG_KIND if other_role is None else None
+    matching_rule = rule_for(access.issuers, consumer.issuer, consumer.name, consumer.groups)
+    return WRONG_KIND if matching_rule is None else None
 
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import AuthConfig, IssuerConfig
     from smartgw.proxy.auth.token_cache import AppTokens, IssuerSource
 
-Then = Callable[[Exchange, CallerRefusal | None], None]
+AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
 
-_READS: Final = frozenset((b"GET", b"HEAD"))
+_READ_METHODS: Final = frozenset((b"GET", b"HEAD"))
 _PREFIX: Final = PREFIX.encode()
-_MAX_FIELDS: Final = 512
-_MAX_OPENED: Final = 8_192
-_ANY: Final = AppTerms(keys=True, sessions=True)
+_MAX_CACHED_HEADERS: Final = 512
+_MAX_CACHED_KEYS: Final = 8_192
+_ANY_CREDENTIAL: Final = AccessPolicy(keys=True, sessions=True)
 """The policy used with the `require_caller` plugin, which does its own authorization."""
 _STALE: Final = CallerRefusal(Reason.ACCESS_POLICY_STALE)
 _OUT_OF_SCOPE: Final = CallerRefusal(
@@ -239,15 +239,15 @@ _OUT_OF_SCOPE: Final = CallerRefusal(
 )
 
 
-class _ValidText:
+class _VerifiedKey:
     """The cached result of verifying an API key for an app."""
 
     __slots__ = ("consumer", "credential", "scopes")
 
     def __init__(self, key: ApiKey, consumer: Consumer, text: str) -> None:
         self.consumer = consumer
-        self.credential = ValidCredential(end_of(key, text), digest=digest_of(text))
-        self.scopes = None if EVERYTHING in key.scopes else key.scopes
+        self.credential = ValidCredential(key_expiry(key, text), digest=api_key_digest(text))
+        self.scopes = None if UNRESTRICTED_SCOPE in key.scopes else key.scopes
 
 
 class Authenticator:
@@ -267,11 +267,11 @@ class Authenticator:
     ) -> None:
         self._handler = handler
         self.watch = CredentialWatch(handler, snapshot, self._is_trusted)
-        self._then: Then = self._go_on
+        self._callback: AuthCallback = self._resume
         self._keys: dict[str, tuple[ApiKey, Consumer]] = {}
         # Cache results, because clients send the same headers and keys repeatedly.
-        self._fields: dict[tuple[bytes, ...], ShownCredential] = {}
-        self._opened: dict[tuple[bytes, str, str], _ValidText] = {}
+        self._header_cache: dict[tuple[bytes, ...], PresentedCredential] = {}
+        self._verified_keys: dict[tuple[bytes, str, str], _VerifiedKey] = {}
         self._tokens: AppTokens | None = None
         self._cookies: frozenset[bytes] = frozenset()
         self._auth: AuthConfig | None = None
@@ -282,9 +282,9 @@ class Authenticator:
     def configure(self, auth: "AuthConfig") -> None:
         """Apply settings to new requests."""
         self._auth = auth
-        self._issued = IssuedTokens([(one.issuer, one.audience) for one in auth.issuer])
-        self._fields.clear()
-        self._cookies = frozenset(one.cookie.encode() for one in _issuers(auth) if one.cookie)
+        self._issued = IssuedTokens([(issuer.issuer, issuer.audience) for issuer in auth.issuer])
+        self._header_cache.clear()
+        self._cookies = frozenset(issuer.cookie.encode() for issuer in _issuers(auth) if issuer.cookie)
         if self._tokens is not None:
             self._tokens.configure(_issuers(auth), auth.max_clock_skew)
 
@@ -294,35 +294,35 @@ class Authenticator:
         if self._tokens is not None:
             await self._tokens.stop()
 
-    def take_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
+    def update_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
         """Apply API key changes and deletions to both new and open requests."""
         if changes:
-            self._opened.clear()
+            self._verified_keys.clear()
         for key_id, key in changes.items():
             if key is None:
                 self._keys.pop(key_id, None)
             else:
                 self._keys[key_id] = key, key.consumer
-        self.watch.take_keys(changes)
+        self.watch.update_keys(changes)
 
-    def settle(self, exchange: Exchange, terms: AppTerms | None) -> Reason | FilterAction | None:
+    def authenticate(self, exchange: Exchange, access: AccessPolicy | None) -> Reason | FilterAction | None:
         """Authenticate a request under the app's access policy, which may be None."""
-        if exchange.mark is not None:
-            return self._told(exchange, self._hold(exchange, terms))
-        if terms is None or not terms.asks:
-            if terms is not None and self.stale and terms.closed:
+        if exchange.forward_token is not None:
+            return self._record_result(exchange, self._check_forwarded_caller(exchange, access))
+        if access is None or not access.checks_credentials:
+            if access is not None and self.stale and access.closed:
                 return Reason.ACCESS_POLICY_STALE
             if not requires_caller(exchange.routed):
-                self._keep_ours(exchange)
+                self._strip_api_keys(exchange)
                 return None
-            terms = _ANY
-        found = self.identify(exchange, terms, self._then)
-        return found if isinstance(found, FilterAction) else self._told(exchange, found)
+            access = _ANY_CREDENTIAL
+        result = self.identify(exchange, access, self._callback)
+        return result if isinstance(result, FilterAction) else self._record_result(exchange, result)
 
-    def withhold(self, exchange: Exchange) -> None:
+    def strip_credentials(self, exchange: Exchange) -> None:
         """Strip any remaining credentials from a request bound for a tenant's app (14.20)."""
         request, routed = exchange.request, exchange.routed
-        lines = self._issued.removed(request.lines)
+        lines = self._issued.strip(request.lines)
         if lines is not request.lines:
             exchange.request = headers.with_lines(request, lines)
             if routed is not None:
@@ -331,10 +331,10 @@ class Authenticator:
 
     def lines_for_routes(self, request: RequestHead, vhost: VirtualHost) -> list[bytes]:
         """Return the header lines that the routes of an app may match on."""
-        return self._issued.redacted(request.lines) if reaches_tenant(vhost) else request.lines
+        return self._issued.redact(request.lines) if reaches_tenant(vhost) else request.lines
 
     def identify(
-        self, exchange: Exchange, terms: AppTerms, then: Then
+        self, exchange: Exchange, access: AccessPolicy, callback: AuthCallback
     ) -> CallerRefusal | FilterAction | None:
         """Identify the request's consumer and strip its credential.
 
@@ -343,24 +343,24 @@ class Authenticator:
             passed to `callback` later.
         """
         request = exchange.request
-        found = self._shown(request)
-        if found.changed:
-            exchange.request = headers.with_lines(request, found.lines)
-        if self.stale and terms.closed:
+        presented = self._extract_credential(request)
+        if presented.changed:
+            exchange.request = headers.with_lines(request, presented.lines)
+        if self.stale and access.closed:
             return _STALE
-        if not found.valid:
+        if not presented.valid:
             return _UNAUTHORIZED
-        credential = found.credential
-        if credential is None and found.cookie is not None and _is_own_page(exchange):
-            credential = found.cookie
+        credential = presented.credential
+        if credential is None and presented.cookie is not None and _allows_cookie_auth(exchange):
+            credential = presented.cookie
         # Private-listener callers need no credential, but one that is sent is still verified.
-        optional = terms.anyone or exchange.inside
+        optional = access.anyone or exchange.private
         if credential is None:
             return None if optional else _UNAUTHORIZED
-        if found.subprotocol:
+        if presented.subprotocol:
             exchange.subprotocol = SUBPROTOCOL + credential
         if credential.startswith(_PREFIX):
-            return self._by_key(exchange, terms, credential, optional=optional)
+            return self._identify_by_key(exchange, access, credential, optional=optional)
         if self._tokens is None:
             assert self._auth is not None
             if not _issuers(self._auth) or self.source is None:
@@ -370,107 +370,107 @@ class Authenticator:
 
             self._tokens = AppTokens(self._handler, self.source)
             self.configure(self._auth)
-        return self._tokens.identify(exchange, credential, terms, then, optional=optional)
+        return self._tokens.identify(exchange, credential, access, callback, optional=optional)
 
-    def _shown(self, request: RequestHead) -> ShownCredential:
+    def _extract_credential(self, request: RequestHead) -> PresentedCredential:
         """Extract the request's credential, caching the result by header lines."""
         if request.upgrade:  # each handshake has a unique Sec-WebSocket-Key
-            return shown(request.lines, self._cookies)
+            return extract_credential(request.lines, self._cookies)
         lines = tuple(request.lines)
-        found = self._fields.get(lines)
-        if found is None:
-            found = shown(request.lines, self._cookies)
-            if len(self._fields) >= _MAX_FIELDS:
-                self._fields.clear()
-            self._fields[lines] = found
-        return found
+        presented = self._header_cache.get(lines)
+        if presented is None:
+            presented = extract_credential(request.lines, self._cookies)
+            if len(self._header_cache) >= _MAX_CACHED_HEADERS:
+                self._header_cache.clear()
+            self._header_cache[lines] = presented
+        return presented
 
-    def presume(self, request: RequestHead) -> str | None:
+    def claimed_consumer_id(self, request: RequestHead) -> str | None:
         """Return the consumer ID that a request claims, without verifying it, or None.
 
         The ID selects the rollout variant, which must happen before routing and authentication.
         This is safe because both variants have the same access policy.
         """
-        found = self._shown(request)
-        credential = (found.credential or found.cookie or b"").decode("latin-1")
+        presented = self._extract_credential(request)
+        credential = (presented.credential or presented.cookie or b"").decode("latin-1")
         if credential.startswith(PREFIX):
-            key_id = id_in(credential)
+            key_id = parse_key_id(credential)
             return key_id if key_id in self._keys else None
         if not credential or self._auth is None or not (issuers := _issuers(self._auth)):
             return None
         from smartgw.proxy.auth.jwt import claimed_consumer
 
-        return claimed_consumer(credential, {one.issuer: "session" in one.roles for one in issuers})
+        return claimed_consumer(credential, {issuer.issuer: "session" in issuer.roles for issuer in issuers})
 
     def _is_trusted(self, credential: ValidCredential) -> bool:
         return self._tokens is not None and self._tokens.is_trusted(credential)
 
-    def foresee(self, exchange: Exchange, key_id: str) -> CallerRefusal | None:
+    def predict_refusal(self, exchange: Exchange, key_id: str) -> CallerRefusal | None:
         """Predict why a caller with this key would be rejected, or return None.
 
         An empty `key_id` stands for an anonymous caller.
         """
         vhost, request = exchange.vhost, exchange.request
         assert vhost is not None
-        terms = vhost.policy.terms
-        if terms is None or not terms.asks:
+        access = vhost.policy.access
+        if access is None or not access.checks_credentials:
             return None
         if not key_id:
-            return None if terms.anyone else _UNAUTHORIZED
+            return None if access.anyone else _UNAUTHORIZED
         key, consumer = self._keys.get(key_id, (None, None))
         if key is None or key.tenant != (vhost.tenant or DEFAULT_TENANT):
             return _UNAUTHORIZED
-        refusal = refusal_of(key, key.expires, vhost.app_id, time.time())
-        if refusal is None and not may_use(key.scopes, request.method, request.target):
+        refusal = check_key_access(key, key.expires, vhost.app_id, time.time())
+        if refusal is None and not scopes_allow(key.scopes, request.method, request.target):
             refusal = _OUT_OF_SCOPE
         exchange.consumer = consumer
-        return refusal if refusal is not None or terms.keys or terms.anyone else WRONG_KIND
+        return refusal if refusal is not None or access.keys or access.anyone else WRONG_KIND
 
-    def _by_key(
-        self, exchange: Exchange, terms: AppTerms, text: bytes, *, optional: bool
+    def _identify_by_key(
+        self, exchange: Exchange, access: AccessPolicy, text: bytes, *, optional: bool
     ) -> CallerRefusal | None:
         vhost, request = exchange.vhost, exchange.request
         assert vhost is not None
-        asked = text, vhost.app_id, vhost.tenant or DEFAULT_TENANT
-        valid = self._opened.get(asked)
-        ends = None if valid is None else valid.credential.ends
-        if valid is None or (ends is not None and time.time() >= ends):
-            judged = self._judge(exchange, text.decode("ascii"), asked[1], asked[2])
-            if not isinstance(judged, _ValidText):
-                return judged
-            if len(self._opened) >= _MAX_OPENED:
-                self._opened.clear()
-            valid = self._opened[asked] = judged
+        cache_key = text, vhost.app_id, vhost.tenant or DEFAULT_TENANT
+        valid = self._verified_keys.get(cache_key)
+        expires_at = None if valid is None else valid.credential.expires_at
+        if valid is None or (expires_at is not None and time.time() >= expires_at):
+            result = self._verify_key(exchange, text.decode("ascii"), cache_key[1], cache_key[2])
+            if not isinstance(result, _VerifiedKey):
+                return result
+            if len(self._verified_keys) >= _MAX_CACHED_KEYS:
+                self._verified_keys.clear()
+            valid = self._verified_keys[cache_key] = result
         exchange.consumer = valid.consumer
         exchange.credential = valid.credential
-        if valid.scopes is not None and not may_use(valid.scopes, request.method, request.target):
+        if valid.scopes is not None and not scopes_allow(valid.scopes, request.method, request.target):
             return _OUT_OF_SCOPE
-        return None if optional or terms.keys else WRONG_KIND
+        return None if optional or access.keys else WRONG_KIND
 
-    def _judge(
+    def _verify_key(
         self, exchange: Exchange, text: str, app_id: str, tenant: str
-    ) -> _ValidText | CallerRefusal:
+    ) -> _VerifiedKey | CallerRefusal:
         """Verify an API key. A correct key is identified in the log even if access is denied."""
-        known = self._keys.get(id_in(text) or "")
-        refusal = judge_key(
+        entry = self._keys.get(parse_key_id(text) or "")
+        refusal = verify_key(
             text,
-            key=None if known is None else known[0],
+            key=None if entry is None else entry[0],
             app_id=app_id,
             tenant=tenant,
             now=time.time(),
         )
-        if known is None or refusal == _UNAUTHORIZED:
+        if entry is None or refusal == _UNAUTHORIZED:
             return _UNAUTHORIZED
-        key, exchange.consumer = known
-        return refusal or _ValidText(key, known[1], text)
+        key, exchange.consumer = entry
+        return refusal or _VerifiedKey(key, entry[1], text)
 
-    def _hold(self, exchange: Exchange, terms: AppTerms | None) -> CallerRefusal | None:
+    def _check_forwarded_caller(self, exchange: Exchange, access: AccessPolicy | None) -> CallerRefusal | None:
         """Check the caller identity forwarded by a peer against local records (14.2)."""
-        mark = exchange.mark
-        assert mark is not None
-        if self.stale and terms is not None and terms.closed:
+        forward_token = exchange.forward_token
+        assert forward_token is not None
+        if self.stale and access is not None and access.closed:
             return _STALE
-        consumer = mark.consumer
+        consumer = forward_token.consumer
         if consumer is not None and consumer.kind is ConsumerKind.KEY:
             key, consumer = self._keys.get(consumer.name, (None, None))
             if key is None:
@@ -479,24 +479,24 @@ class Authenticator:
                 return CallerRefusal(Reason.CREDENTIAL_REVOKED)
             exchange.credential = ValidCredential(key.expires)
         exchange.consumer = consumer
-        if terms is None or not terms.asks:
-            self._keep_ours(exchange)
+        if access is None or not access.checks_credentials:
+            self._strip_api_keys(exchange)
             return None
         request = exchange.request
-        if headers.CREDENTIAL in request.noted:
-            exchange.request = headers.with_lines(request, shown(request.lines).lines)
-        if mark.inside or mark.by_route or is_for(terms, consumer):
+        if headers.CREDENTIAL in request.captured:
+            exchange.request = headers.with_lines(request, extract_credential(request.lines).lines)
+        if forward_token.inside or forward_token.by_route or accepts_consumer(access, consumer):
             return None
         return _UNAUTHORIZED if consumer is None else WRONG_KIND
 
-    def _keep_ours(self, exchange: Exchange) -> None:
+    def _strip_api_keys(self, exchange: Exchange) -> None:
         """Strip gateway API keys from a request to an app that does its own auth (14.20)."""
         request = exchange.request
-        sent = request.noted.get(headers.CREDENTIAL)
-        if sent is not None and has_key(sent):
+        header_value = request.captured.get(headers.CREDENTIAL)
+        if header_value is not None and has_key(header_value):
             exchange.request = headers.with_lines(request, without_keys(request.lines))
 
-    def _told(self, exchange: Exchange, refusal: CallerRefusal | None) -> Reason | None:
+    def _record_result(self, exchange: Exchange, refusal: CallerRefusal | None) -> Reason | None:
         if refusal is None:
             if exchange.credential is not None:
                 self.watch.add(exchange)
@@ -504,32 +504,32 @@ class Authenticator:
         exchange.detail = refusal.detail
         return refusal.reason
 
-    def _go_on(self, exchange: Exchange, refusal: CallerRefusal | None) -> None:
-        self._handler.resume(exchange, self._told(exchange, refusal))
+    def _resume(self, exchange: Exchange, refusal: CallerRefusal | None) -> None:
+        self._handler.resume(exchange, self._record_result(exchange, refusal))
 
 
 def reaches_tenant(vhost: VirtualHost) -> bool:
     """Return whether requests to this app or catalog may reach a tenant's hosts."""
     if vhost.tenant and vhost.tenant != DEFAULT_TENANT:
         return True
-    terms = vhost.policy.terms
-    return terms is not None and terms.catalog is not None
+    access = vhost.policy.access
+    return access is not None and access.catalog is not None
 
 
 def _issuers(auth: "AuthConfig") -> "Sequence[IssuerConfig]":
     """Return the issuers whose tokens are accepted from app callers."""
-    return [one for one in auth.issuer if {"caller", "session"} & {*one.roles}]
+    return [issuer for issuer in auth.issuer if {"caller", "session"} & {*issuer.roles}]
 
 
-def _is_own_page(exchange: Exchange) -> bool:
+def _allows_cookie_auth(exchange: Exchange) -> bool:
     """Return whether cookie authentication applies: for reads and same-origin requests.
 
     Any site can make a browser send the cookie (CSRF). WebSockets are readable across origins, so
     they are treated as writes.
     """
     request = exchange.request
-    origin = request.noted.get(headers.ORIGIN)
+    origin = request.captured.get(headers.ORIGIN)
     scheme = exchange.downstream.client_address.caller_scheme(request)
     if origin is not None and origin == b"%b://%b" % (scheme, request.authority.lower()):
         return True
-    return request.method in _READS and not request.upgrade
+    return request.method in _READ_METHODS and not request.upgrade

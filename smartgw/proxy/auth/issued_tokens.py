@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from smartgw.routing.credentials import COOKIE, SUBPROTOCOLS, has_key, masked
-from smartgw_hosts.http.syntax import name_as_read
+from smartgw_hosts.http.syntax import normalize_header_name
 
 # The middle part of a JWT. A JSON object starts with "ey" or "ew" in base64, and with "I", "C" or
 # "D" after leading white space.
@@ -32,37 +32,37 @@ class IssuedTokens:
         self._issuers = tuple(issuers)
         self._cache: dict[bytes, bool] = {}
 
-    def removed(self, lines: list[bytes]) -> list[bytes]:
+    def strip(self, lines: list[bytes]) -> list[bytes]:
         """Return the lines without credentials, or the same list if there are none.
 
         The other cookies and subprotocols in a line are kept.
         """
-        found = self._find(lines)
-        if found is None:
+        payloads = self._find(lines)
+        if payloads is None:
             return lines
-        kept = []
+        remaining = []
         for line in lines:
             name, _, value = line.partition(b":")
-            if not _contains(value, found) or name.lower() == b"host":
-                kept.append(line)
-            elif separator := _SEPARATORS.get(name_as_read(name)):
+            if not _contains(value, payloads) or name.lower() == b"host":
+                remaining.append(line)
+            elif separator := _SEPARATORS.get(normalize_header_name(name)):
                 items = [item.strip(b" \t") for item in value.split(separator)]
-                if others := [item for item in items if not _contains(item, found)]:
+                if others := [item for item in items if not _contains(item, payloads)]:
                     # The type marks lines that HTTP/2 must not compress (http2_fields.py).
-                    kept.append(type(line)(b"%b: %b" % (name, (separator + b" ").join(others))))
-        return kept
+                    remaining.append(type(line)(b"%b: %b" % (name, (separator + b" ").join(others))))
+        return remaining
 
-    def redacted(self, lines: list[bytes]) -> list[bytes]:
+    def redact(self, lines: list[bytes]) -> list[bytes]:
         """Return the lines without the secret part of each credential.
 
         Routes match on these lines. Otherwise a tenant could learn a credential character by
         character, from the route that each request takes.
         """
-        found = self._find(lines)
-        if found is None:
+        payloads = self._find(lines)
+        if payloads is None:
             return lines
         return [
-            masked(_SIGNATURE.sub(rb"\1", line)) if _contains(line, found) else line
+            masked(_SIGNATURE.sub(rb"\1", line)) if _contains(line, payloads) else line
             for line in lines
         ]
 

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from smartgw.base.errors import Reason
 from smartgw.base.jwks import ALGORITHMS, ED25519, MAX_NAME, IssuerKey, KeySet, parse_keys
-from smartgw.base.rights import EVERY_RIGHT, UNBOUNDED, Right, ServiceRights, rights_of
-from smartgw.routing.access_policy import AppTerms
+from smartgw.base.rights import ALL_RIGHTS, UNRESTRICTED_RIGHTS, Right, ServiceRights, rights_from_claims
+from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.consumer import (
     NO_ROLE,
     WRONG_KIND,
@@ -33,16 +33,16 @@ from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_TOKEN_BYTES: Final = 8_192
 _MAX_AUDIENCES: Final = 32
-_MAX_VALUES: Final = 512
+_MAX_JSON_VALUES: Final = 512
 """Maximum number of JSON values in the header and in the claims."""
 # RFC 8725 3.11: other token types, such as logout tokens, are not credentials.
-_KINDS: Final = frozenset(("jwt", "at+jwt", "application/at+jwt"))
+_TOKEN_TYPES: Final = frozenset(("jwt", "at+jwt", "application/at+jwt"))
 _BEARER = re.compile(r"[Bb][Ee][Aa][Rr][Ee][Rr] ([A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+)")
 # A decoy is verified when there is no real signature to check, so that response timing reveals
 # nothing (10.1).
 _DECOY_KEY = parse_keys(
     b'{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
-).nameless[0]
+).unnamed[0]
 _DECOY_TOKEN = f"eyJhbGciOiJFZERTQSJ9.{'QUFB' * 60}.{'A' * 85}Q"
 
 
@@ -91,7 +91,7 @@ class Caller:
     session_id: str
     roles: frozenset[str] = field(default=frozenset(), compare=False)
     ends: float = field(default=math.inf, compare=False)
-    rights: ServiceRights = field(default=UNBOUNDED, compare=False)
+    rights: ServiceRights = field(default=UNRESTRICTED_RIGHTS, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,21 +110,21 @@ class Issuer:
     roles: frozenset[Role]
     keys: KeySet
     role_claim: str = "roles"
-    may: frozenset[Right] = EVERY_RIGHT
+    may: frozenset[Right] = ALL_RIGHTS
 
 
-def bearer(fields: Sequence[str]) -> str | Refusal:
+def extract_bearer_token(header_values: Sequence[str]) -> str | Refusal:
     """Extract the bearer token from Authorization headers (RFC 6750 2.1), or a refusal."""
-    if not fields:
+    if not header_values:
         return Refusal.MISSING
-    found = _BEARER.fullmatch(fields[0])
-    if len(fields) > 1 or found is None or len(found[1]) > MAX_TOKEN_BYTES:
+    match = _BEARER.fullmatch(header_values[0])
+    if len(header_values) > 1 or match is None or len(match[1]) > MAX_TOKEN_BYTES:
         return Refusal.MALFORMED
-    return found[1]
+    return match[1]
 
 
 @dataclass(frozen=True, slots=True)
-class Claimed:
+class UnverifiedClaims:
     """The unverified claims of a token that select its key."""
 
     issuer: str
@@ -132,14 +132,14 @@ class Claimed:
     algorithm: str
 
 
-def claimed(token: str) -> Claimed | Refusal:
+def peek_claims(token: str) -> UnverifiedClaims | Refusal:
     """Return the issuer and key id that a token claims, or why it is refused."""
     try:
         if len(token) > MAX_TOKEN_BYTES:
             return Refusal.MALFORMED
         header_part, payload_part, _ = token.split(".")
-        header = parse_object(decode64(header_part), _MAX_VALUES)
-        payload = parse_object(decode64(payload_part), _MAX_VALUES)
+        header = parse_object(decode64(header_part), _MAX_JSON_VALUES)
+        payload = parse_object(decode64(payload_part), _MAX_JSON_VALUES)
     except ValueError:
         return Refusal.MALFORMED
     algorithm = header.get("alg")
@@ -149,9 +149,9 @@ def claimed(token: str) -> Claimed | Refusal:
     issuer = payload.get("iss")
     if not isinstance(kid, str) or not isinstance(kind, str) or not isinstance(issuer, str):
         return Refusal.MALFORMED
-    if kind.lower() not in _KINDS or {"crit", "b64"} & header.keys():
+    if kind.lower() not in _TOKEN_TYPES or {"crit", "b64"} & header.keys():
         return Refusal.MALFORMED
-    return Claimed(issuer, kid or None, algorithm)
+    return UnverifiedClaims(issuer, kid or None, algorithm)
 
 
 def claimed_consumer(token: str, has_sessions: Mapping[str, bool]) -> str | None:
@@ -159,15 +159,15 @@ def claimed_consumer(token: str, has_sessions: Mapping[str, bool]) -> str | None
 
     `has_sessions` maps each known issuer to whether it may issue session tokens.
     """
-    found = claimed(token)
-    if isinstance(found, Refusal) or found.issuer not in has_sessions:
+    unverified = peek_claims(token)
+    if isinstance(unverified, Refusal) or unverified.issuer not in has_sessions:
         return None
     claims = parse_object(decode64(token.split(".")[1]))
-    name = (has_sessions[found.issuer] and claims.get("sid")) or claims.get("sub")
-    return f"{found.issuer} {name}"
+    name = (has_sessions[unverified.issuer] and claims.get("sid")) or claims.get("sub")
+    return f"{unverified.issuer} {name}"
 
 
-def judge(
+def verify_token(
     token: str | Refusal, issuers: Mapping[str, Issuer], *, now: float, skew: float
 ) -> Caller | Refusal:
     """Verify a token and return its caller, or the reason for rejecting it.
@@ -175,34 +175,34 @@ def judge(
     `now` is in Unix seconds and `skew` in seconds. Exactly one signature is verified for any input,
     to keep timing uniform.
     """
-    found = token if isinstance(token, Refusal) else claimed(token)
+    unverified = token if isinstance(token, Refusal) else peek_claims(token)
     issuer = key = None
-    refusal = found if isinstance(found, Refusal) else None
-    if isinstance(found, Claimed):
-        issuer = issuers.get(found.issuer)
-        key = None if issuer is None else issuer.keys.find(found.kid)
+    refusal = unverified if isinstance(unverified, Refusal) else None
+    if isinstance(unverified, UnverifiedClaims):
+        issuer = issuers.get(unverified.issuer)
+        key = None if issuer is None else issuer.keys.find(unverified.kid)
         if issuer is None:
             refusal = Refusal.UNKNOWN_ISSUER
         elif key is None:
             refusal = Refusal.UNKNOWN_KEY
-        elif found.algorithm not in key.algorithms:
+        elif unverified.algorithm not in key.algorithms:
             refusal = Refusal.WRONG_ALGORITHM
-    if refusal is not None or key is None or issuer is None or not isinstance(found, Claimed):
-        _verified(_DECOY_TOKEN, ED25519, _DECOY_KEY)
+    if refusal is not None or key is None or issuer is None or not isinstance(unverified, UnverifiedClaims):
+        _verify_signature(_DECOY_TOKEN, ED25519, _DECOY_KEY)
         return refusal or Refusal.MALFORMED
-    payload = _verified(str(token), found.algorithm, key)
+    payload = _verify_signature(str(token), unverified.algorithm, key)
     if payload is None:
         return Refusal.BAD_SIGNATURE
-    return _caller(parse_object(payload), issuer, now, skew)
+    return _validate_claims(parse_object(payload), issuer, now, skew)
 
 
-def refused(refusal: Refusal) -> CallerRefusal:
+def to_caller_refusal(refusal: Refusal) -> CallerRefusal:
     """Return the error shown to an app's caller. Only expiry is reported specifically."""
     expired = refusal is Refusal.EXPIRED
     return CallerRefusal(Reason.CREDENTIAL_EXPIRED if expired else Reason.UNAUTHORIZED)
 
 
-def consumer_of(caller: Caller, terms: AppTerms, *, optional: bool) -> Consumer | CallerRefusal:
+def authorize_consumer(caller: Caller, access: AccessPolicy, *, optional: bool) -> Consumer | CallerRefusal:
     """Return the consumer for a verified token, or why the app rejects it.
 
     `optional` is true if the app is public or the caller needs no credential.
@@ -210,14 +210,14 @@ def consumer_of(caller: Caller, terms: AppTerms, *, optional: bool) -> Consumer 
     if caller.role is Role.SERVICE:
         return CallerRefusal(Reason.UNAUTHORIZED)  # service tokens are API-only
     if caller.role is Role.SESSION:
-        return identity_of(caller) if terms.sessions or optional else WRONG_KIND
-    rule = rule_for(terms.issuers, caller.issuer, caller.subject, caller.roles)
+        return to_consumer(caller) if access.sessions or optional else WRONG_KIND
+    rule = rule_for(access.issuers, caller.issuer, caller.subject, caller.roles)
     if rule is None and not optional:
-        return NO_ROLE if terms.issuers else WRONG_KIND
-    return identity_of(caller, role="" if rule is None else rule.role)
+        return NO_ROLE if access.issuers else WRONG_KIND
+    return to_consumer(caller, role="" if rule is None else rule.role)
 
 
-def identity_of(caller: Caller, role: str = "") -> Consumer:
+def to_consumer(caller: Caller, role: str = "") -> Consumer:
     """Return the consumer that a verified token identifies, without authorizing it."""
     if caller.role is Role.SESSION:
         return Consumer(ConsumerKind.SESSION, caller.session_id, caller.issuer, groups=caller.roles)
@@ -230,7 +230,7 @@ def identity_of(caller: Caller, role: str = "") -> Consumer:
     )
 
 
-def _verified(token: str, algorithm: str, key: IssuerKey) -> bytes | None:
+def _verify_signature(token: str, algorithm: str, key: IssuerKey) -> bytes | None:
     """Return the payload if `key` has signed it (RFC 7515 5.2), else None."""
     signed, _, signature = token.rpartition(".")
     try:
@@ -240,15 +240,15 @@ def _verified(token: str, algorithm: str, key: IssuerKey) -> bytes | None:
         return None
 
 
-def _caller(claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float) -> Caller | Refusal:
+def _validate_claims(claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float) -> Caller | Refusal:
     audience = claims.get("aud")
     audiences = audience if isinstance(audience, list) else [audience]
-    if not all(isinstance(one, str) for one in audiences) or len(audiences) > _MAX_AUDIENCES:
+    if not all(isinstance(entry, str) for entry in audiences) or len(audiences) > _MAX_AUDIENCES:
         return Refusal.BAD_CLAIMS
-    expires = _time(claims.get("exp"))
-    begins, issued = (_time(claims.get(name, 0)) for name in ("nbf", "iat"))
+    expires = _numeric_date(claims.get("exp"))
+    not_before, issued = (_numeric_date(claims.get(name, 0)) for name in ("nbf", "iat"))
     subject, session_id = claims.get("sub"), claims.get("sid", claims.get("sub"))
-    if expires is None or begins is None or issued is None:
+    if expires is None or not_before is None or issued is None:
         return Refusal.BAD_CLAIMS
     if not _is_name(subject) or not _is_name(session_id):
         return Refusal.BAD_CLAIMS
@@ -256,14 +256,14 @@ def _caller(claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float) 
         return Refusal.WRONG_AUDIENCE
     if now >= expires + skew:
         return Refusal.EXPIRED
-    if now < max(begins, issued) - skew:
+    if now < max(not_before, issued) - skew:
         return Refusal.NOT_YET_VALID
     role = _role(claims, issuer.roles)
     if role is None:
         return Refusal.ROLE_NOT_GRANTED
     roles = _app_roles(claims, issuer.role_claim)
     try:
-        rights = rights_of(claims, issuer.may) if role is Role.SERVICE else UNBOUNDED
+        rights = rights_from_claims(claims, issuer.may) if role is Role.SERVICE else UNRESTRICTED_RIGHTS
     except ValueError:
         return Refusal.BAD_CLAIMS
     return Caller(
@@ -279,27 +279,27 @@ def _caller(claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float) 
 
 def _role(claims: Mapping[str, Any], granted: frozenset[Role]) -> Role | None:
     default = next(iter(granted)) if len(granted) == 1 else None
-    told = claims.get("role", default)
-    if isinstance(told, str) and told in granted:
-        return Role(told)
+    claimed_role = claims.get("role", default)
+    if isinstance(claimed_role, str) and claimed_role in granted:
+        return Role(claimed_role)
     # Third-party issuers may omit this claim or use it for other purposes.
     return Role.CALLER if Role.CALLER in granted else None
 
 
 def _app_roles(claims: Mapping[str, Any], name: str) -> frozenset[str]:
     """Return the roles in a claim, which is a list or a space-separated string."""
-    found: object = claims.get(name)
-    if found is None:
-        found = claims
+    value: object = claims.get(name)
+    if value is None:
+        value = claims
         for part in name.split("."):
-            found = found.get(part) if isinstance(found, Mapping) else None
-    words = found.split(" ") if isinstance(found, str) else found
+            value = value.get(part) if isinstance(value, Mapping) else None
+    words = value.split(" ") if isinstance(value, str) else value
     if not isinstance(words, list):
         return frozenset()
     return frozenset(word for word in words if isinstance(word, str) and word)
 
 
-def _time(value: object) -> float | None:
+def _numeric_date(value: object) -> float | None:
     """Return a NumericDate (RFC 7519 2), or None if it is out of range."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
@@ -318,7 +318,7 @@ AUDIENCE: Final = "smartgw"
 
 def key_set(keys: Sequence[PublicKey]) -> str:
     """Return public keys as a JWK set (RFC 7517, RFC 8037)."""
-    members = [
+    jwks = [
         {
             "kty": "OKP",
             "crv": "Ed25519",
@@ -329,7 +329,7 @@ def key_set(keys: Sequence[PublicKey]) -> str:
         }
         for key in keys
     ]
-    return json.dumps({"keys": members}, indent=2) + "\n"
+    return json.dumps({"keys": jwks}, indent=2) + "\n"
 
 
 def mint(
@@ -342,7 +342,7 @@ def mint(
     issuer: str = ISSUER,
     audience: str = AUDIENCE,
     session_id: str | None = None,
-    rights: ServiceRights = UNBOUNDED,
+    rights: ServiceRights = UNRESTRICTED_RIGHTS,
 ) -> str:
     """Return a signed token that is valid from `now` (Unix seconds) for `ttl` seconds."""
     import jwt
@@ -361,6 +361,6 @@ def mint(
         claims["sid"] = session_id
     if rights.tenants is not None:
         claims["tenants"] = sorted(rights.tenants)
-    if rights.may != EVERY_RIGHT:
+    if rights.may != ALL_RIGHTS:
         claims["permissions"] = sorted(rights.may)
     return jwt.encode(claims, key, ED25519, headers={"kid": identity.public_key.key_id})

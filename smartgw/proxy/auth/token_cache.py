@@ -11,35 +11,35 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final, Protocol
 
 from smartgw.base.errors import Reason
-from smartgw.base.jwks import NO_KEYS, KeysRefused, parse_keys
+from smartgw.base.jwks import NO_KEYS, InvalidKeySet, parse_keys
 from smartgw.proxy.auth.jwt import (
     Caller,
     Issuer,
     Refusal,
     Role,
-    claimed,
-    consumer_of,
-    identity_of,
-    judge,
-    refused,
+    peek_claims,
+    authorize_consumer,
+    to_consumer,
+    verify_token,
+    to_caller_refusal,
 )
-from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.consumer import CallerRefusal, Consumer, ValidCredential
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import IssuerConfig
 
-FRESH_SECONDS: Final = 5.0
+REFRESH_AFTER_SECONDS: Final = 5.0
 """Age at which an issuer's keys are refreshed in the background."""
-OLD_SECONDS: Final = 30.0
+STALE_AFTER_SECONDS: Final = 30.0
 """Age at which requests wait for a refresh, because a key may have been revoked."""
-WAIT_SECONDS: Final = 3.0
-_MAX_KNOWN: Final = 16_384
+FETCH_TIMEOUT_SECONDS: Final = 3.0
+_MAX_CACHED_TOKENS: Final = 16_384
 _UNAVAILABLE: Final = CallerRefusal(Reason.ISSUER_UNAVAILABLE)
 
-Then = Callable[[Exchange, CallerRefusal | None], None]
+AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
 
 
 class IssuerSource(Protocol):
@@ -52,7 +52,7 @@ class IssuerSource(Protocol):
         """
 
 
-class _KnownIssuer:
+class _CachedIssuer:
     """An issuer and its cached keys.
 
     Attributes:
@@ -62,25 +62,25 @@ class _KnownIssuer:
         waiting: the key ID and callback of each request that is waiting for the fetch.
     """
 
-    __slots__ = ("asked_at", "asking", "content", "issuer", "waiting")
+    __slots__ = ("fetched_at", "fetching", "content", "issuer", "waiting")
 
     def __init__(self, issuer: Issuer) -> None:
         self.issuer = issuer
         self.content: bytes | None = None
-        self.asked_at = float("-inf")
-        self.asking = False
+        self.fetched_at = float("-inf")
+        self.fetching = False
         self.waiting: list[tuple[str | None, Callable[[bool], None]]] = []
 
 
-class _Verified:
+class _VerifiedToken:
     """A verified token, with its authorization result cached for the last policy used."""
 
-    __slots__ = ("caller", "consumer", "credential", "optional", "terms")
+    __slots__ = ("caller", "consumer", "credential", "optional", "access")
 
     def __init__(self, caller: Caller, credential: ValidCredential) -> None:
         self.caller = caller
         self.credential = credential
-        self.terms: AppTerms | None = None
+        self.access: AccessPolicy | None = None
         self.optional = False
         self.consumer: Consumer | CallerRefusal | None = None
 
@@ -91,121 +91,121 @@ class AppTokens:
     def __init__(self, handler: ExchangeHandler, source: IssuerSource) -> None:
         self._handler = handler
         self._source = source
-        self._issuers: dict[str, _KnownIssuer] = {}
-        self._verified: dict[bytes, _Verified] = {}
+        self._issuers: dict[str, _CachedIssuer] = {}
+        self._verified: dict[bytes, _VerifiedToken] = {}
         self._skew = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
 
     def configure(self, issuers: "Sequence[IssuerConfig]", skew: float) -> None:
         """Apply settings. Unchanged issuers keep their keys."""
-        before = self._issuers
+        previous = self._issuers
         self._issuers = {}
         self._skew = skew
         self._verified.clear()
-        for one in issuers:
-            roles = frozenset(map(Role, one.roles))
-            made = _KnownIssuer(
+        for config in issuers:
+            roles = frozenset(map(Role, config.roles))
+            entry = _CachedIssuer(
                 Issuer(
-                    name=one.issuer,
-                    audience=one.audience,
+                    name=config.issuer,
+                    audience=config.audience,
                     roles=roles,
                     keys=NO_KEYS,
-                    role_claim=one.role_claim,
+                    role_claim=config.role_claim,
                 )
             )
-            if one.issuer in before:
-                self._take(made, before[one.issuer].content)
-            self._issuers[one.issuer] = made
+            if config.issuer in previous:
+                self._apply_keys(entry, previous[config.issuer].content)
+            self._issuers[config.issuer] = entry
 
     async def stop(self) -> None:
         """Cancel all pending key fetches."""
-        await end(*self._tasks)
+        await cancel_and_wait(*self._tasks)
 
     def identify(
-        self, exchange: Exchange, credential: bytes, terms: AppTerms, then: Then, *, optional: bool
+        self, exchange: Exchange, credential: bytes, access: AccessPolicy, callback: AuthCallback, *, optional: bool
     ) -> CallerRefusal | FilterAction | None:
         """See `Authenticator.identify`."""
         now = time.monotonic()
-        digest = _digest_of(credential)
+        digest = _token_digest(credential)
         verified = self._verified.get(digest)
         if verified is not None:
             issuer = self._issuers[verified.caller.issuer]
-            if now < issuer.asked_at + OLD_SECONDS:
+            if now < issuer.fetched_at + STALE_AFTER_SECONDS:
                 self._refresh(issuer, now)
-                return self._settle(exchange, verified, terms, optional=optional)
-        return self._verify(exchange, credential.decode("ascii"), digest, terms, then, optional)
+                return self._authorize(exchange, verified, access, optional=optional)
+        return self._verify(exchange, credential.decode("ascii"), digest, access, callback, optional)
 
     def _verify(
         self,
         exchange: Exchange,
         token: str,
         digest: bytes,
-        terms: AppTerms,
-        then: Then,
+        access: AccessPolicy,
+        callback: AuthCallback,
         optional: bool,
     ) -> CallerRefusal | FilterAction | None:
         """Identify the caller when the token is not cached or its issuer's keys are stale."""
         now = time.monotonic()
-        found = claimed(token)
-        known = None if isinstance(found, Refusal) else self._issuers.get(found.issuer)
-        if known is None or isinstance(found, Refusal):
+        unverified = peek_claims(token)
+        cached_issuer = None if isinstance(unverified, Refusal) else self._issuers.get(unverified.issuer)
+        if cached_issuer is None or isinstance(unverified, Refusal):
             # Verify anyway, so that response timing reveals nothing.
-            return self._settle(exchange, self._judge(token, digest), terms, optional=optional)
-        has_key = known.issuer.keys.find(found.kid) is not None
-        if has_key and now < known.asked_at + OLD_SECONDS:
-            self._refresh(known, now)
-            return self._settle(exchange, self._judge(token, digest), terms, optional=optional)
+            return self._authorize(exchange, self._verify_and_cache(token, digest), access, optional=optional)
+        has_key = cached_issuer.issuer.keys.find(unverified.kid) is not None
+        if has_key and now < cached_issuer.fetched_at + STALE_AFTER_SECONDS:
+            self._refresh(cached_issuer, now)
+            return self._authorize(exchange, self._verify_and_cache(token, digest), access, optional=optional)
 
-        def told(good: bool) -> None:
+        def on_keys(up_to_date: bool) -> None:
             if exchange.stopped:
                 return
-            verdict = self._judge(token, digest)
+            verdict = self._verify_and_cache(token, digest)
             refusal: CallerRefusal | None = _UNAVAILABLE
-            if good or verdict is not Refusal.UNKNOWN_KEY:
-                refusal = self._settle(exchange, verdict, terms, optional=optional)
-            self._handler.run(exchange, then, refusal)
+            if up_to_date or verdict is not Refusal.UNKNOWN_KEY:
+                refusal = self._authorize(exchange, verdict, access, optional=optional)
+            self._handler.run(exchange, callback, refusal)
 
-        known.waiting.append((found.kid, told))
-        self._ask(known)
+        cached_issuer.waiting.append((unverified.kid, on_keys))
+        self._start_fetch(cached_issuer)
         return FilterAction.WAIT
 
-    def _settle(
-        self, exchange: Exchange, verdict: _Verified | Refusal, terms: AppTerms, *, optional: bool
+    def _authorize(
+        self, exchange: Exchange, verdict: _VerifiedToken | Refusal, access: AccessPolicy, *, optional: bool
     ) -> CallerRefusal | None:
         if isinstance(verdict, Refusal):
-            return refused(verdict)
+            return to_caller_refusal(verdict)
         if time.time() >= verdict.caller.ends:
-            return refused(Refusal.EXPIRED)
+            return to_caller_refusal(Refusal.EXPIRED)
         consumer = verdict.consumer
-        if consumer is None or verdict.terms is not terms or verdict.optional != optional:
-            consumer = consumer_of(verdict.caller, terms, optional=optional)
-            verdict.terms = terms
+        if consumer is None or verdict.access is not access or verdict.optional != optional:
+            consumer = authorize_consumer(verdict.caller, access, optional=optional)
+            verdict.access = access
             verdict.optional = optional
             verdict.consumer = consumer
         if isinstance(consumer, CallerRefusal):
             if consumer.reason is Reason.NOT_ALLOWED:
                 # As with a valid key, the access log and usage reports name who was rejected.
-                exchange.consumer = identity_of(verdict.caller)
+                exchange.consumer = to_consumer(verdict.caller)
             return consumer
         exchange.consumer = consumer
         exchange.credential = verdict.credential
         return None
 
-    def _judge(self, token: str, digest: bytes) -> _Verified | Refusal:
-        issuers = {name: known.issuer for name, known in self._issuers.items()}
-        caller = judge(token, issuers, now=time.time(), skew=self._skew)
+    def _verify_and_cache(self, token: str, digest: bytes) -> _VerifiedToken | Refusal:
+        issuers = {name: cached_issuer.issuer for name, cached_issuer in self._issuers.items()}
+        caller = verify_token(token, issuers, now=time.time(), skew=self._skew)
         if isinstance(caller, Refusal):
             return caller
-        if len(self._verified) >= _MAX_KNOWN:
+        if len(self._verified) >= _MAX_CACHED_TOKENS:
             self._verified.clear()
-        found = claimed(token)
-        assert not isinstance(found, Refusal)
-        signer = issuers[caller.issuer].keys.find(found.kid)
+        unverified = peek_claims(token)
+        assert not isinstance(unverified, Refusal)
+        signer = issuers[caller.issuer].keys.find(unverified.kid)
         assert signer is not None
         credential = ValidCredential(
-            caller.ends, issuer=caller.issuer, kid=found.kid, signer=signer.material
+            caller.ends, issuer=caller.issuer, kid=unverified.kid, signer=signer.material
         )
-        verified = self._verified[digest] = _Verified(caller, credential)
+        verified = self._verified[digest] = _VerifiedToken(caller, credential)
         return verified
 
     # ---- issuer keys ----
@@ -215,78 +215,78 @@ class AppTokens:
 
         This also refreshes the issuer's keys, because open streams may be the only traffic.
         """
-        known = self._issuers.get(credential.issuer)
-        if known is None:
+        cached_issuer = self._issuers.get(credential.issuer)
+        if cached_issuer is None:
             return False
-        self._refresh(known, time.monotonic())
-        key = known.issuer.keys.find(credential.kid)
+        self._refresh(cached_issuer, time.monotonic())
+        key = cached_issuer.issuer.keys.find(credential.kid)
         return key is not None and key.material == credential.signer
 
-    def _refresh(self, issuer: _KnownIssuer, now: float) -> None:
-        if now >= issuer.asked_at + FRESH_SECONDS:
-            self._ask(issuer)
+    def _refresh(self, issuer: _CachedIssuer, now: float) -> None:
+        if now >= issuer.fetched_at + REFRESH_AFTER_SECONDS:
+            self._start_fetch(issuer)
 
-    def _ask(self, issuer: _KnownIssuer) -> None:
+    def _start_fetch(self, issuer: _CachedIssuer) -> None:
         """Query the keys of an issuer, unless a query is already running.
 
         Anyone can send tokens with unknown key ids, and every answer contains the whole key set.
         Waiting requests share one query so that they cannot flood the channel to a worker.
         """
-        if issuer.asking:
+        if issuer.fetching:
             return
-        issuer.asking = True
+        issuer.fetching = True
         task = asyncio.get_running_loop().create_task(self._query(issuer), name="fetch issuer keys")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _query(self, issuer: _KnownIssuer) -> None:
+    async def _query(self, issuer: _CachedIssuer) -> None:
         """Fetch the issuer's keys once, and resume the requests that the result resolves."""
         name = issuer.issuer.name
         covered = len(issuer.waiting)
         keys = issuer.issuer.keys
-        kid = next((one for one, _ in issuer.waiting if one and keys.find(one) is None), None)
+        kid = next((key_id for key_id, _ in issuer.waiting if key_id and keys.find(key_id) is None), None)
         content: bytes | None = None
-        good = False
+        up_to_date = False
         timed_out = False
         try:
-            async with asyncio.timeout(WAIT_SECONDS):
-                content, good = await self._source.issuer_keys(name, kid)
+            async with asyncio.timeout(FETCH_TIMEOUT_SECONDS):
+                content, up_to_date = await self._source.issuer_keys(name, kid)
         except TimeoutError:
             timed_out = True
         finally:
-            issuer.asking = False
-        issuer.asked_at = time.monotonic()
+            issuer.fetching = False
+        issuer.fetched_at = time.monotonic()
         # A reload may have replaced the issuer meanwhile, and requests verify with the new one.
         current = self._issuers.get(name, issuer)
-        self._take(current, content)
+        self._apply_keys(current, content)
         keys = current.issuer.keys
         # The source refetches only for a key that it lacks. If it had `kid`, it may not have tried.
         conclusive = kid is None or keys.find(kid) is None
         waiting = issuer.waiting
         issuer.waiting = []
-        for position, (wanted, resume) in enumerate(waiting):
-            if timed_out or keys.find(wanted) is not None or (conclusive and position < covered):
-                resume(good)
+        for position, (wanted_kid, resume) in enumerate(waiting):
+            if timed_out or keys.find(wanted_kid) is not None or (conclusive and position < covered):
+                resume(up_to_date)
             else:
-                issuer.waiting.append((wanted, resume))
+                issuer.waiting.append((wanted_kid, resume))
         if issuer.waiting:
-            self._ask(issuer)
+            self._start_fetch(issuer)
 
-    def _take(self, known: _KnownIssuer, content: bytes | None) -> None:
+    def _apply_keys(self, cached_issuer: _CachedIssuer, content: bytes | None) -> None:
         """Apply a new key set. The previous keys are kept if it is missing or invalid."""
-        if content is None or content == known.content:
+        if content is None or content == cached_issuer.content:
             return
         try:
             keys = parse_keys(content)
-        except KeysRefused:  # already reported by the process that fetched them
+        except InvalidKeySet:  # already reported by the process that fetched them
             return
-        old = known.issuer
-        known.issuer = Issuer(old.name, old.audience, old.roles, keys, old.role_claim)
-        known.content = content
+        old = cached_issuer.issuer
+        cached_issuer.issuer = Issuer(old.name, old.audience, old.roles, keys, old.role_claim)
+        cached_issuer.content = content
         self._verified.clear()
 
 
 @lru_cache(maxsize=512)
-def _digest_of(token: bytes) -> bytes:
+def _token_digest(token: bytes) -> bytes:
     """Hash a token. Cached because clients send the same token repeatedly."""
     return sha256(token).digest()

@@ -11,16 +11,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.telemetry.counters import StoreFault
-from smartgw.proxy.limits.redis_connection import StoreConnection
+from smartgw.proxy.limits.redis_connection import RedisConnection
 from smartgw.proxy.limits.shared_counters import (
-    BROKEN,
+    CHECK_FAILED,
     GRACE,
     Check,
     QueuedChecks,
     SharedCounters,
-    Then,
-    ignore_answer,
-    is_valid_answer,
+    CheckCallback,
+    ignore_reply,
+    is_valid_reply,
 )
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class _Charge:
     """A pending charge. `callback` is None once the call has its result."""
 
     checks: Sequence[Check]
-    then: Then | None
+    callback: CheckCallback | None
     context: object
     tenant: str
     deadline: float
@@ -53,10 +53,10 @@ class BudgetCounters(SharedCounters):
     def __init__(self, limits: SharedCounters, timeout: float = TIMEOUT) -> None:
         """Use the same Redis as `limits`, the counters of the rate limits."""
         super().__init__(
-            limits._places,
+            limits._target,
             limits._tag,
-            budget=timeout,
-            term=0.0,
+            timeout=timeout,
+            window=0.0,
             counters=limits._counters,
             tenant_keys=limits._tenant_keys,
         )
@@ -65,7 +65,7 @@ class BudgetCounters(SharedCounters):
         self._waiting: deque[_Charge] = deque()
         self._expiry: asyncio.TimerHandle | None = None
         self._expired = 0
-        self._retired: deque[StoreConnection] = deque()
+        self._retired: deque[RedisConnection] = deque()
 
     async def stop(self) -> None:
         if self._expiry is not None:
@@ -74,7 +74,7 @@ class BudgetCounters(SharedCounters):
             self._retired.pop().close()
         await super().stop()
 
-    def ask(self, checks: Sequence[Check], then: Then, context: object, tenant: str = "") -> bool:
+    def submit(self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str = "") -> bool:
         """Apply all of these charges or none. `callback` runs once, within the timeout.
 
         Returns:
@@ -84,10 +84,10 @@ class BudgetCounters(SharedCounters):
         is_down = not breaker.closed and breaker.fault not in (None, StoreFault.TIMEOUT)
         if self._connection is None and is_down:
             return False
-        charge = _Charge(checks, then, context, tenant, self._loop.time() + self._budget)
-        if not self._enqueue(checks, self._charged, charge, tenant):
+        charge = _Charge(checks, callback, context, tenant, self._loop.time() + self._timeout)
+        if not self._enqueue(checks, self._on_charged, charge, tenant):
             return False
-        if self._life is None:
+        if self._connection_task is None:
             self.start()
         self._waiting.append(charge)
         if self._expiry is None:
@@ -96,10 +96,10 @@ class BudgetCounters(SharedCounters):
 
     def correct(self, checks: Sequence[Check], tenant: str) -> None:
         """Correct an earlier charge. During an outage, the correction waits in the queue."""
-        self._enqueue(checks, ignore_answer, context=None, tenant=tenant)
+        self._enqueue(checks, ignore_reply, context=None, tenant=tenant)
 
-    def _charged(self, charge: _Charge, wait: int, results: Sequence[int]) -> None:
-        if charge.then is not None:
+    def _on_charged(self, charge: _Charge, wait: int, results: Sequence[int]) -> None:
+        if charge.callback is not None:
             self._resolve(charge, wait, results)
         elif not wait:
             refund = [
@@ -109,16 +109,16 @@ class BudgetCounters(SharedCounters):
             ]
             if refund:
                 self.correct(refund, charge.tenant)
-        while self._waiting and self._waiting[0].then is None:
+        while self._waiting and self._waiting[0].callback is None:
             self._waiting.popleft()
 
     def _resolve(self, charge: _Charge, wait: int, results: Sequence[int]) -> None:
-        then = charge.then
+        callback = charge.callback
         context = charge.context
-        assert then is not None
-        charge.then = None
+        assert callback is not None
+        charge.callback = None
         charge.context = None
-        self._call(then, context, wait, results)
+        self._call(callback, context, wait, results)
 
     def _expire_soon(self) -> None:
         # If this process was stalled, read any reply that arrived in the meantime first.
@@ -126,11 +126,11 @@ class BudgetCounters(SharedCounters):
 
     def _expire(self, now: float) -> None:
         waiting = self._waiting
-        while waiting and (waiting[0].then is None or waiting[0].deadline <= now):
+        while waiting and (waiting[0].callback is None or waiting[0].deadline <= now):
             charge = waiting.popleft()
-            if charge.then is not None:
+            if charge.callback is not None:
                 self._expired += 1
-                self._resolve(charge, BROKEN, ())
+                self._resolve(charge, CHECK_FAILED, ())
         if self._expired >= _PURGE_AFTER:
             self._purge()
         self._expiry = None
@@ -140,14 +140,14 @@ class BudgetCounters(SharedCounters):
     def _purge(self) -> None:
         """Remove the charges of rejected calls from the queue."""
         self._expired = 0
-        kept: list[QueuedChecks] = []
+        remaining: list[QueuedChecks] = []
         for queued in self._queue:
             charge = queued[2]
-            if not isinstance(charge, _Charge) or charge.then is not None:
-                kept.append(queued)
+            if not isinstance(charge, _Charge) or charge.callback is not None:
+                remaining.append(queued)
             elif charge.tenant:
                 self._queued.remove(charge.tenant, "")
-        self._queue = kept
+        self._queue = remaining
 
     def _flush(self) -> None:
         if self._expired:
@@ -156,49 +156,49 @@ class BudgetCounters(SharedCounters):
 
     def _deadline_of(self, batch: list[QueuedChecks]) -> float:
         # Each charge has its own deadline. This one applies to the connection.
-        return self._loop.time() + self._budget
+        return self._loop.time() + self._timeout
 
-    def _fail(self, fault: StoreFault) -> None:
+    def _fail(self, error: StoreFault) -> None:
         """Replace the connection. Checks that were not sent wait for the next connection."""
         connection = self._connection
-        batch = self._under_way or []
+        batch = self._in_flight or []
         self._connection = None
-        self._under_way = None
-        self._record(fault)
-        self.breaker.open(fault, self._loop.time())
+        self._in_flight = None
+        self._record(error)
+        self.breaker.open(error, self._loop.time())
         self._lost.set()
         if connection is not None:
             connection.on_lost = None
-            if fault is StoreFault.TIMEOUT:
+            if error is StoreFault.TIMEOUT:
                 self._retire(connection, batch)
                 return
             connection.close()
-        for _, then, context, _, _ in batch:
-            self._call(then, context, BROKEN, ())
+        for _, callback, context, _, _ in batch:
+            self._call(callback, context, CHECK_FAILED, ())
 
-    def _retire(self, connection: StoreConnection, batch: list[QueuedChecks]) -> None:
+    def _retire(self, connection: RedisConnection, batch: list[QueuedChecks]) -> None:
         """Keep listening, because Redis still runs a command whose connection has been closed."""
 
-        def answered(answer: Any) -> None:
+        def on_reply(reply: Any) -> None:
             self._retired.remove(connection)
             connection.close()
-            if isinstance(answer, list) and is_valid_answer(batch, answer):
-                self._told(batch, answer)
+            if isinstance(reply, list) and is_valid_reply(batch, reply):
+                self._dispatch_results(batch, reply)
 
-        connection.redirect(answered)
+        connection.redirect(on_reply)
         self._retired.append(connection)
         if len(self._retired) > _MAX_RETIRED:
             self._retired.popleft().close()
 
-    async def _try_out(self, connection: StoreConnection) -> None:
+    async def _probe(self, connection: RedisConnection) -> None:
         # Skip the probe on the first connection: a call is waiting, and it costs two round trips.
         if self.tried.is_set():
-            await super()._try_out(connection)
+            await super()._probe(connection)
 
-    def _record(self, fault: StoreFault | None) -> None:
+    def _record(self, error: StoreFault | None) -> None:
         # Redis health is reported by the rate limiter's connection.
-        if fault is not None and self._limits.breaker.closed:
-            self._counters.redis_errors[fault] += 1
+        if error is not None and self._limits.breaker.closed:
+            self._counters.redis_errors[error] += 1
 
-    def _look_at_clock(self, told: int) -> None:
+    def _check_clock(self, redis_time: int) -> None:
         """Skip the check, because a late reply would be mistaken for a clock jump."""

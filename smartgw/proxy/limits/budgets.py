@@ -16,7 +16,7 @@ from smartgw.proxy.limits.window import DAY, NEVER, Quota, Window
 
 REFILL_MS: Final = 60_000
 """Milliseconds for an empty bucket to refill completely."""
-MOST_OWED: Final = 11
+MAX_USAGE_FACTOR: Final = 11
 """Maximum usage as a multiple of capacity, which allows a debt of ten times capacity."""
 
 
@@ -27,14 +27,14 @@ class UnitBucket:
     parts without rounding. Times are in microseconds, truncated to milliseconds.
     """
 
-    __slots__ = ("_at", "_capacity", "_limit", "_most", "_parts")
+    __slots__ = ("_updated_ms", "_capacity", "_limit", "_max_parts", "_parts")
 
     def __init__(self) -> None:
         self._parts = 0
-        self._at = 0
+        self._updated_ms = 0
         self._limit = 0
         self._capacity = 0
-        self._most = 0
+        self._max_parts = 0
 
     def settle(self, now: int, limit: int) -> None:
         """Refill the bucket up to `now`. Nothing is refilled if the clock went backward."""
@@ -42,17 +42,17 @@ class UnitBucket:
             # Cached because multiplying large integers costs 800 instructions when compiled.
             self._limit = limit
             self._capacity = limit * REFILL_MS
-            self._most = MOST_OWED * self._capacity
-        at = now // 1_000
-        parts = min(self._parts, self._most)
-        if at > self._at:
-            parts = max(0, parts - (at - self._at) * limit)
+            self._max_parts = MAX_USAGE_FACTOR * self._capacity
+        now_ms = now // 1_000
+        parts = min(self._parts, self._max_parts)
+        if now_ms > self._updated_ms:
+            parts = max(0, parts - (now_ms - self._updated_ms) * limit)
         self._parts = parts
-        self._at = at
+        self._updated_ms = now_ms
 
     def add(self, units: int) -> None:
         """Consume units, or refund them if negative. Call `settle` first."""
-        self._parts = min(max(0, self._parts + units * REFILL_MS), self._most)
+        self._parts = min(max(0, self._parts + units * REFILL_MS), self._max_parts)
 
     @property
     def used(self) -> int:
@@ -61,31 +61,31 @@ class UnitBucket:
 
     def wait(self, units: int) -> int:
         """Return microseconds until `units` are available: 0 if they are now, or NEVER."""
-        over = self._parts + units * REFILL_MS - self._capacity
-        if over <= 0 or units <= 0:
+        excess = self._parts + units * REFILL_MS - self._capacity
+        if excess <= 0 or units <= 0:
             return 0
-        return NEVER if units > self._limit else -(-over // self._limit) * 1_000
+        return NEVER if units > self._limit else -(-excess // self._limit) * 1_000
 
     def reset(self) -> int:
         """Return the time until the remaining units increase, or 0 if none are used."""
         if not self._parts:
             return 0
         left = max(0, self._limit - self.used)
-        over = self._parts - (self._limit - left - 1) * REFILL_MS
-        return -(-over // self._limit) * 1_000
+        excess = self._parts - (self._limit - left - 1) * REFILL_MS
+        return -(-excess // self._limit) * 1_000
 
     def is_full(self, now: int) -> bool:
         """Return whether the bucket has refilled completely."""
-        return self._parts <= max(0, now // 1_000 - self._at) * self._limit
+        return self._parts <= max(0, now // 1_000 - self._updated_ms) * self._limit
 
 
-METERED: Final = frozenset((b"/api/v3/dns/resolve", b"/api/v3/dns/resolve/batch", b"/dns-query"))
+METERED_PATHS: Final = frozenset((b"/api/v3/dns/resolve", b"/api/v3/dns/resolve/batch", b"/dns-query"))
 """Gateway API paths that the API charges itself, by the number of DNS queries."""
-MOST_QUOTAS: Final = 200_000
+MAX_QUOTAS: Final = 200_000
 """Maximum in-memory daily quotas (300 bytes each) and buckets (400 bytes each) per tenant.
 Additional callers are rejected.
 """
-_SWEPT: Final = 4
+_SWEEP_BATCH_SIZE: Final = 4
 """Entries checked for expiry on each insertion when the table is over half full."""
 DAY_SPAN: Final = 0
 BUCKET_SPAN: Final = -1
@@ -113,7 +113,7 @@ class Budget:
     refills: bool = False
     tenant: str = ""
 
-    def costing(self, units: int) -> "Budget":
+    def with_units(self, units: int) -> "Budget":
         """Return a copy of this budget with a different cost."""
         return Budget(self.key, self.limit, self.window, units, self.refills, self.tenant)
 
@@ -126,7 +126,7 @@ class Budget:
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
+class BudgetBalance:
     """A budget's remaining units, and the seconds until they increase (contract 6.2)."""
 
     limit: int
@@ -138,7 +138,7 @@ class Left:
 class Charged:
     """All budgets were charged. `left` lists their balances in the same order."""
 
-    left: tuple[Left, ...]
+    left: tuple[BudgetBalance, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +151,7 @@ class Refused:
         wait: seconds until the charge would succeed, rounded up, or None if it never will.
     """
 
-    left: tuple[Left, ...]
+    left: tuple[BudgetBalance, ...]
     which: tuple[int, ...]
     wait: int | None
 
@@ -176,17 +176,17 @@ def outcome(budgets: Sequence[Budget], wait: int, results: Sequence[int]) -> Cha
     """
     used = results[::2]
     left = tuple(
-        Left(budget.limit, max(0, budget.limit - units), -(-reset // SECOND))
+        BudgetBalance(budget.limit, max(0, budget.limit - units), -(-reset // SECOND))
         for budget, units, reset in zip(budgets, used, results[1::2], strict=True)
     )
     if wait == 0:
         return Charged(left)
-    which = tuple(
-        place
-        for place, (budget, units) in enumerate(zip(budgets, used, strict=True))
+    exceeded = tuple(
+        index
+        for index, (budget, units) in enumerate(zip(budgets, used, strict=True))
         if units + budget.units > budget.limit
     )
-    return Refused(left, which, None if wait == NEVER else -(-wait // SECOND))
+    return Refused(left, exceeded, None if wait == NEVER else -(-wait // SECOND))
 
 
 class MemoryBudgets:
@@ -201,73 +201,73 @@ class MemoryBudgets:
         self._capacity = table.capacity
         self._quotas: dict[Hashable, Quota] = {}
         self._buckets: dict[Hashable, UnitBucket] = {}
-        self._quota_room = TableQuota(MOST_QUOTAS)
-        self._bucket_room = TableQuota(MOST_QUOTAS)
+        self._quota_slots = TableQuota(MAX_QUOTAS)
+        self._bucket_slots = TableQuota(MAX_QUOTAS)
         # The keys with their tenants, in the order in which they are checked for expiry.
         self._quota_sweep: deque[tuple[Hashable, str]] = deque()
         self._bucket_sweep: deque[tuple[Hashable, str]] = deque()
 
     def charge(self, budgets: Sequence[Budget], now: int, wall: int) -> ChargeOutcome:
         """Charge all of these budgets, or none. Their keys must differ."""
-        told = self.ask(budgets, now, wall)
-        return Unavailable() if told is None else outcome(budgets, *told)
+        result = self.charge_raw(budgets, now, wall)
+        return Unavailable() if result is None else outcome(budgets, *result)
 
-    def ask(
+    def charge_raw(
         self, budgets: Sequence[Budget], now: int, wall: int
     ) -> tuple[int, Sequence[int]] | None:
         """Like `charge`, but return a Redis-style raw result, or None if the table is full."""
         wait = 0
-        found: list[tuple[Window, Span] | Quota | UnitBucket] = []
+        counters: list[tuple[Window, Span] | Quota | UnitBucket] = []
         for budget in budgets:
-            each = self._find(budget, now, wall)
-            if each is None:
+            counter = self._find(budget, now, wall)
+            if counter is None:
                 return None
-            found.append(each)
-            if isinstance(each, Quota):
-                more = each.wait(wall, budget.units, budget.limit)
-            elif isinstance(each, UnitBucket):
-                more = each.wait(budget.units)
+            counters.append(counter)
+            if isinstance(counter, Quota):
+                budget_wait = counter.wait(wall, budget.units, budget.limit)
+            elif isinstance(counter, UnitBucket):
+                budget_wait = counter.wait(budget.units)
             else:
-                more = each[0].wait(now, budget.units, budget.limit, each[1])
-            if more == NEVER or (wait != NEVER and more > wait):
-                wait = more
+                budget_wait = counter[0].wait(now, budget.units, budget.limit, counter[1])
+            if budget_wait == NEVER or (wait != NEVER and budget_wait > wait):
+                wait = budget_wait
         results: list[int] = []
-        for place, each in enumerate(found):
-            budget = budgets[place]
+        for index, counter in enumerate(counters):
+            budget = budgets[index]
             units = 0 if wait else budget.units
-            if isinstance(each, Quota):
-                each.used += units
-                results += (each.used, each.reset(wall))
-            elif isinstance(each, UnitBucket):
+            if isinstance(counter, Quota):
+                counter.used += units
+                results += (counter.used, counter.reset(wall))
+            elif isinstance(counter, UnitBucket):
                 if units:
-                    self._take(budget, each)
-                results.append(each.used)
-                results.append(each.reset())
+                    self._charge_bucket(budget, counter)
+                results.append(counter.used)
+                results.append(counter.reset())
             else:
-                window, span = each
+                window, span = counter
                 if units:
                     window.add(max(now, window.newest), units, span)
                 results += (window.used, window.reset(now, budget.limit, span))
         return wait, results
 
-    def settle(self, budgets: Sequence[Budget], taken: int, now: int, wall: int) -> None:
+    def settle(self, budgets: Sequence[Budget], charged_at: int, now: int, wall: int) -> None:
         """Adjust an earlier charge to buckets and quotas.
 
         `units` is the extra cost, or a refund if negative. Daily quotas are refunded only on the
         same day. `charged_at` is the wall-clock time of the original charge.
         """
         for budget in budgets:
-            each = self._find(budget, now, wall)
-            if isinstance(each, UnitBucket):
-                self._take(budget, each)
-            elif isinstance(each, Quota) and (budget.units > 0 or each.day == taken // DAY):
-                each.used = max(0, each.used + budget.units)
+            counter = self._find(budget, now, wall)
+            if isinstance(counter, UnitBucket):
+                self._charge_bucket(budget, counter)
+            elif isinstance(counter, Quota) and (budget.units > 0 or counter.day == charged_at // DAY):
+                counter.used = max(0, counter.used + budget.units)
 
-    def _take(self, budget: Budget, bucket: UnitBucket) -> None:
+    def _charge_bucket(self, budget: Budget, bucket: UnitBucket) -> None:
         """Charge a bucket, storing it on first use."""
         if not bucket.used:
             if budget.key not in self._buckets:
-                self._bucket_room.add(budget.tenant)
+                self._bucket_slots.add(budget.tenant)
                 self._bucket_sweep.append((budget.key, budget.tenant))
             self._buckets[budget.key] = bucket
         bucket.add(budget.units)
@@ -283,9 +283,9 @@ class MemoryBudgets:
     def _bucket(self, budget: Budget, now: int) -> UnitBucket | None:
         bucket = self._buckets.get(budget.key)
         if bucket is None:
-            if self._bucket_room.available(budget.tenant) < MOST_QUOTAS // 2:
+            if self._bucket_slots.available(budget.tenant) < MAX_QUOTAS // 2:
                 self._sweep_buckets(now)
-            if not self._bucket_room.available(budget.tenant):
+            if not self._bucket_slots.available(budget.tenant):
                 return None
             bucket = UnitBucket()
         bucket.settle(now, budget.limit)
@@ -305,34 +305,34 @@ class MemoryBudgets:
         """Return a budget's current quota, or None if the table is full."""
         quota = self._quotas.get(budget.key)
         if quota is None:
-            if self._quota_room.available(budget.tenant) < MOST_QUOTAS // 2:
+            if self._quota_slots.available(budget.tenant) < MAX_QUOTAS // 2:
                 self._sweep_quotas(wall // DAY)
-            if not self._quota_room.available(budget.tenant):
+            if not self._quota_slots.available(budget.tenant):
                 return None
             quota = self._quotas[budget.key] = Quota()
-            self._quota_room.add(budget.tenant)
+            self._quota_slots.add(budget.tenant)
             self._quota_sweep.append((budget.key, budget.tenant))
         quota.settle(wall)
         return quota
 
     def _sweep_buckets(self, now: int) -> None:
         sweep = self._bucket_sweep
-        for _ in range(min(_SWEPT, len(sweep))):
+        for _ in range(min(_SWEEP_BATCH_SIZE, len(sweep))):
             key, tenant = sweep[0]
             if self._buckets[key].is_full(now):
                 sweep.popleft()
                 del self._buckets[key]
-                self._bucket_room.remove(tenant)
+                self._bucket_slots.remove(tenant)
             else:
                 sweep.rotate(-1)
 
     def _sweep_quotas(self, day: int) -> None:
         sweep = self._quota_sweep
-        for _ in range(min(_SWEPT, len(sweep))):
+        for _ in range(min(_SWEEP_BATCH_SIZE, len(sweep))):
             key, tenant = sweep[0]
             if self._quotas[key].day < day:
                 sweep.popleft()
                 del self._quotas[key]
-                self._quota_room.remove(tenant)
+                self._quota_slots.remove(tenant)
             else:
                 sweep.rotate(-1)

@@ -11,25 +11,25 @@ import time
 from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from smartgw.base.client_ip import caller_of
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.clock import SECOND
-from smartgw.base.errors import ANSWERS, Reason, counted
+from smartgw.base.errors import ERROR_SPECS, Reason, pluralize
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, ChargeOutcome, MemoryBudgets, Unavailable, outcome
-from smartgw.proxy.limits.shared_counters import BROKEN, Check, SharedCounters, Then
+from smartgw.proxy.limits.shared_counters import CHECK_FAILED, Check, SharedCounters, CheckCallback
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw.transport.headers import first_value
-from smartgw.transport.limit_headers import LimitFields, LimitPolicy
+from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 
 _monotonic_ns: Final = time.monotonic_ns
 _time_ns: Final = time.time_ns
 
-Told = tuple[int, Sequence[int]]
-"""A raw `(wait, results)` pair for `outcome`. `wait` is `BROKEN` if the check failed."""
+RawChargeResult = tuple[int, Sequence[int]]
+"""A raw `(wait, results)` pair for `outcome`. `wait` is `CHECK_FAILED` if the check failed."""
 
 
 class Meter:
@@ -48,47 +48,47 @@ class Meter:
         self._counters = counters
         self._wall = 0
 
-    async def charge(self, budgets: Sequence[Budget], *, of_app: bool = False) -> ChargeOutcome:
+    async def charge(self, budgets: Sequence[Budget], *, for_app: bool = False) -> ChargeOutcome:
         """Charge all of these budgets, or none. Their keys must differ."""
-        store = self.app_store if of_app else self.store
-        future: asyncio.Future[Told] = asyncio.get_running_loop().create_future()
-        wait, results = self._begin(store, budgets, _answered, future) or await future
-        return Unavailable() if wait == BROKEN else outcome(budgets, wait, results)
+        store = self.app_store if for_app else self.store
+        future: asyncio.Future[RawChargeResult] = asyncio.get_running_loop().create_future()
+        wait, results = self._begin(store, budgets, _resolve_future, future) or await future
+        return Unavailable() if wait == CHECK_FAILED else outcome(budgets, wait, results)
 
-    def begin(self, budgets: Sequence[Budget], then: Then, context: Any) -> Told | None:
+    def begin(self, budgets: Sequence[Budget], callback: CheckCallback, context: Any) -> RawChargeResult | None:
         """Charge an app's budgets without creating a task or result objects.
 
         Returns:
             The raw result, or None if it will be passed to `callback` with `context` later.
         """
-        return self._begin(self.app_store, budgets, then, context)
+        return self._begin(self.app_store, budgets, callback, context)
 
     def _begin(
-        self, store: SharedCounters | None, budgets: Sequence[Budget], then: Then, context: Any
-    ) -> Told | None:
-        told: Told | None = None
+        self, store: SharedCounters | None, budgets: Sequence[Budget], callback: CheckCallback, context: Any
+    ) -> RawChargeResult | None:
+        result: RawChargeResult | None = None
         if store is None:
             now, self._wall = _now()
-            told = self._memory.ask(budgets, now, self._wall)
+            result = self._memory.charge_raw(budgets, now, self._wall)
         else:
-            checks = [check_of(budget, store.prefix) for budget in budgets]
-            if store.ask(checks, self._told, (then, context), _tenant_of(budgets)):
+            checks = [to_redis_check(budget, store.prefix) for budget in budgets]
+            if store.submit(checks, self._on_reply, (callback, context), _tenant_of(budgets)):
                 return None
-        if told is None:
-            told = BROKEN, ()
-        self._count(told[0])
-        return told
+        if result is None:
+            result = CHECK_FAILED, ()
+        self._count(result[0])
+        return result
 
-    def settle(self, budgets: Sequence[Budget], change: int, taken: int) -> None:
+    def settle(self, budgets: Sequence[Budget], change: int, charged_at: int) -> None:
         """Add `change` units to an earlier charge, or refund them if negative (14.16).
 
         `charged_at` is the value of `now` after the original charge.
         """
-        changed = [budget.costing(change) for budget in budgets]
+        adjustments = [budget.with_units(change) for budget in budgets]
         if self.app_store is None:
-            self._memory.settle(changed, taken, *_now())
+            self._memory.settle(adjustments, charged_at, *_now())
         else:
-            checks = [check_of(budget, self.app_store.prefix, taken) for budget in changed]
+            checks = [to_redis_check(budget, self.app_store.prefix, charged_at) for budget in adjustments]
             self.app_store.correct(checks, _tenant_of(budgets))
 
     def retract_refusal(self) -> None:
@@ -105,38 +105,38 @@ class Meter:
         store = self.store
         if store is None:
             return await self.charge(budgets)
-        future: asyncio.Future[Told] = asyncio.get_running_loop().create_future()
-        checks = [check_of(budget, store.prefix) for budget in budgets]
-        if store.ask(checks, _answered, future, _tenant_of(budgets)):
+        future: asyncio.Future[RawChargeResult] = asyncio.get_running_loop().create_future()
+        checks = [to_redis_check(budget, store.prefix) for budget in budgets]
+        if store.submit(checks, _resolve_future, future, _tenant_of(budgets)):
             wait, results = await future
-            if wait != BROKEN:
+            if wait != CHECK_FAILED:
                 self._count(wait)
                 return outcome(budgets, wait, results)
         return self._memory.charge(budgets, *_now())
 
-    def _told(self, asked: tuple[Then, Any], wait: int, results: Sequence[int]) -> None:
+    def _on_reply(self, pending: tuple[CheckCallback, Any], wait: int, results: Sequence[int]) -> None:
         """Handle a Redis reply or failure."""
-        then, context = asked
+        callback, context = pending
         self._count(wait)
-        then(context, wait, results)
+        callback(context, wait, results)
 
     def _count(self, wait: int) -> None:
-        if wait == BROKEN:
+        if wait == CHECK_FAILED:
             self._counters.budget_check_failures += 1
         elif wait:
             self._counters.rate_limited_requests["metered"] += 1
 
 
-def check_of(budget: Budget, prefix: str, taken: int = 0) -> Check:
+def to_redis_check(budget: Budget, prefix: str, charged_at: int = 0) -> Check:
     """Convert a budget to a Redis `Check`."""
-    return prefix + " ".join(budget.key), budget.limit, budget.span, budget.units, taken
+    return prefix + " ".join(budget.key), budget.limit, budget.span, budget.units, charged_at
 
 
 def _tenant_of(budgets: Sequence[Budget]) -> str:
     return budgets[0].tenant if budgets else ""
 
 
-def _answered(future: "asyncio.Future[Told]", wait: int, results: Sequence[int]) -> None:
+def _resolve_future(future: "asyncio.Future[RawChargeResult]", wait: int, results: Sequence[int]) -> None:
     if not future.done():
         future.set_result((wait, results))
 
@@ -149,17 +149,17 @@ if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
 # These caches are only optimizations, so they are simply cleared when full.
-_MOST_CALLERS: Final = 16_384
-_MOST_REFUSED: Final = 16_384
-_MOST_POLICIES: Final = 1_024
-_TIDY_SECONDS: Final = 1.0
+_MAX_CALLERS: Final = 16_384
+_MAX_FULL_WINDOWS: Final = 16_384
+_MAX_POLICIES: Final = 1_024
+_CLEANUP_INTERVAL_SECONDS: Final = 1.0
 _ns: Final = time.monotonic_ns
 
-UNLIMITED = frozenset(
+RATE_LIMIT_EXEMPT_REASONS = frozenset(
     (
         Reason.NOT_READY,
         Reason.NO_UPSTREAM,
-        *(reason for reason, answer in ANSWERS.items() if answer.close),
+        *(reason for reason, answer in ERROR_SPECS.items() if answer.close),
     )
 )
 """Errors that take precedence over rate limiting. A malformed request gets its own error (6.2), and
@@ -167,23 +167,23 @@ a hostname that has not loaded yet must not appear unknown (11.2).
 """
 
 
-class Kind:
+class WindowKind:
     """A type of window, with its name for headers and metrics, and a description."""
 
-    __slots__ = ("name", "of_what")
+    __slots__ = ("name", "description")
 
-    def __init__(self, name: str, of_what: str) -> None:
+    def __init__(self, name: str, description: str) -> None:
         self.name = name
-        self.of_what = of_what
+        self.description = description
 
 
-APP: Final = Kind("app", "this app")
-UNKNOWN: Final = Kind("unknown", "unknown hostnames")
-OWN: Final = Kind("gateway", "the gateway's own hostnames")
+APP: Final = WindowKind("app", "this app")
+UNKNOWN: Final = WindowKind("unknown", "unknown hostnames")
+GATEWAY_WINDOW: Final = WindowKind("gateway", "the gateway's own hostnames")
 # The same window, used for requests that the API charges itself (8.5).
-LATER: Final = Kind(OWN.name, OWN.of_what)
+API_CHARGED_WINDOW: Final = WindowKind(GATEWAY_WINDOW.name, GATEWAY_WINDOW.description)
 # Limits how many credentials are still verified for an address that is over its limit.
-SIGNED: Final = Kind("signed", "credentials of an address")
+CREDENTIAL_WINDOW: Final = WindowKind("signed", "credentials of an address")
 
 
 class CallerWindow:
@@ -191,7 +191,7 @@ class CallerWindow:
 
     __slots__ = ("caller", "key", "kind", "limit", "tenant")
 
-    def __init__(self, kind: Kind, app_id: str, caller: str, limit: int, tenant: str = "") -> None:
+    def __init__(self, kind: WindowKind, app_id: str, caller: str, limit: int, tenant: str = "") -> None:
         self.kind = kind
         self.tenant = tenant
         self.caller = caller
@@ -221,17 +221,17 @@ class Limits:
         self.meter = Meter(self._table, counters)
         self._callers: dict[str, str] = {}
         self._policies: dict[tuple[str, int], LimitPolicy] = {}
-        self._refused: dict[Hashable, tuple[int, int, int]] = {}
+        self._full_windows: dict[Hashable, tuple[int, int, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._unknown = self._own = self._app = self._proofs = 0
+        self._unknown_limit = self._gateway_limit = self._app_limit = self._credential_limit = 0
 
     def configure(self, settings: "Settings") -> None:
         """Apply new limits, keeping the existing counts."""
         rates = settings.rate_limits
-        self._app = rates.requests
-        self._unknown = rates.unknown_hostname_requests
-        self._own = rates.api_requests
-        self._proofs = rates.service_requests
+        self._app_limit = rates.requests
+        self._unknown_limit = rates.unknown_hostname_requests
+        self._gateway_limit = rates.api_requests
+        self._credential_limit = rates.service_requests
 
     def start(self, store: SharedCounters | None) -> None:
         """Connect to Redis, if configured, and start evicting idle callers' windows."""
@@ -239,9 +239,9 @@ class Limits:
         if store is not None:
             store.start()
             self.meter.app_store = BudgetCounters(store)
-        self._tidy()
+        self._clean_up()
 
-    async def store_tried(self) -> None:
+    async def wait_for_first_connect(self) -> None:
         """Wait up to one second for the first Redis connection attempt to finish."""
         if self.store is not None:
             await self.store.tried.wait()
@@ -255,11 +255,11 @@ class Limits:
         if self.meter.app_store is not None:
             await self.meter.app_store.stop()
 
-    def _tidy(self) -> None:
-        self._tables.tidy(_ns() // 1000)
+    def _clean_up(self) -> None:
+        self._tables.evict_idle(_ns() // 1000)
         self._counters.rate_limit_callers = len(self._tables)
-        self._counters.rate_limit_overflows = self._tables.squeezed
-        self._timer = asyncio.get_running_loop().call_later(_TIDY_SECONDS, self._tidy)
+        self._counters.rate_limit_overflows = self._tables.overflows
+        self._timer = asyncio.get_running_loop().call_later(_CLEANUP_INTERVAL_SECONDS, self._clean_up)
 
     # ---- filter interface ----
 
@@ -272,45 +272,45 @@ class Limits:
             None to continue, RATE_LIMITED, or WAIT if `ExchangeHandler.resume` will be called
             later.
         """
-        place = self._place(exchange.vhost, exchange.client)
+        caller_window = self._window_for(exchange.vhost, exchange.client)
         now = _ns() // 1000
         if self.store is None:
-            return self._alone(exchange, place, units, now)
-        return self._ask(self.store, exchange, place, units, now)
+            return self._charge_locally(exchange, caller_window, units, now)
+        return self._charge_in_redis(self.store, exchange, caller_window, units, now)
 
-    def foresee(self, exchange: Exchange) -> Reason | FilterAction | None:
+    def precheck(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Check the limit without charging it, because the API charges these requests itself.
 
         The request is rejected if the quota is used up, so that a flood does not reach the API. The
         return value is the same as for `charge`.
         """
-        own = self._place(exchange.vhost, exchange.client)
-        place = CallerWindow(LATER, "", own.caller, own.limit)
+        gateway_window = self._window_for(exchange.vhost, exchange.client)
+        caller_window = CallerWindow(API_CHARGED_WINDOW, "", gateway_window.caller, gateway_window.limit)
         now = _ns() // 1000
         if self.store is None:
-            return self._alone(exchange, place, 0, now)
-        return self._ask(self.store, exchange, place, 0, now)
+            return self._charge_locally(exchange, caller_window, 0, now)
+        return self._charge_in_redis(self.store, exchange, caller_window, 0, now)
 
-    def note(self, exchange: Exchange) -> None:
+    def charge_unenforced(self, exchange: Exchange) -> None:
         """Charge a request that gets the same response whether or not it is over the limit
         (6.2).
         """
-        place = self._place(exchange.vhost, exchange.client)
+        caller_window = self._window_for(exchange.vhost, exchange.client)
         now = _ns() // 1000
-        self._table_of(place).find(place.key, now).charge(now, 1, place.limit, self._span)
-        exchange.limits = self._known(place, now)
+        self._table_of(caller_window).find(caller_window.key, now).charge(now, 1, caller_window.limit, self._span)
+        exchange.limits = self._local_headers(caller_window, now)
         if self.store is not None:
-            self.store.ask((self._check(place, 1),), _nobody, None, exchange.tenant)
+            self.store.submit((self._check(caller_window, 1),), _ignore_reply, None, exchange.tenant)
 
-    def fields(self, exchange: Exchange) -> LimitFields:
+    def headers_for(self, exchange: Exchange) -> LimitHeaders:
         """Return rate limit headers for an uncharged request, from local counts (6.2)."""
-        return self._known(self._place(exchange.vhost, exchange.client), _ns() // 1000)
+        return self._local_headers(self._window_for(exchange.vhost, exchange.client), _ns() // 1000)
 
-    def of_stranger(self, client: str) -> LimitFields:
+    def headers_for_client(self, client: str) -> LimitHeaders:
         """Return rate limit headers for a client that has not sent a valid request."""
-        return self._known(self._place(None, client), _ns() // 1000)
+        return self._local_headers(self._window_for(None, client), _ns() // 1000)
 
-    def api_answered(self, exchange: Exchange, caller: bytes | None) -> Reason | None:
+    def handle_api_response(self, exchange: Exchange, caller: bytes | None) -> Reason | None:
         """Apply the rate limit after the gateway's API has responded.
 
         `caller` is the caller type reported by the API. A service has its own API window (6.2), so
@@ -320,8 +320,8 @@ class Limits:
         if caller == b"service":
             if exchange.charged:
                 self._refund(exchange)
-        elif exchange.wait:
-            self._counters.rate_limited_requests[OWN.name] += 1
+        elif exchange.retry_after:
+            self._counters.rate_limited_requests[GATEWAY_WINDOW.name] += 1
             return Reason.RATE_LIMITED
         if caller is not None:
             # The API sets its own rate limit headers for the windows that it charged.
@@ -329,63 +329,63 @@ class Limits:
         return None
 
     def _refund(self, exchange: Exchange) -> None:
-        place = self._place(exchange.vhost, exchange.client)
+        caller_window = self._window_for(exchange.vhost, exchange.client)
         if self.store is None:
             now = _ns() // 1000
-            window = self._table_of(place).find(place.key, now)
+            window = self._table_of(caller_window).find(caller_window.key, now)
             window.settle(now, self._span)
             window.refund(exchange.charged, 1, self._span)
         else:
-            self.store.ask((self._check(place, -1, exchange.charged),), _nobody, None)
+            self.store.submit((self._check(caller_window, -1, exchange.charged),), _ignore_reply, None)
 
-    def look(self, vhost: VirtualHost | None, client: str) -> tuple[int, int, float]:
+    def peek(self, vhost: VirtualHost | None, client: str) -> tuple[int, int, float]:
         """Return a caller's limit, usage and seconds until reset, without charging."""
-        place = self._place(vhost, client)
-        window = self._table_of(place).known(place.key)
+        caller_window = self._window_for(vhost, client)
+        window = self._table_of(caller_window).peek(caller_window.key)
         if window is None:
-            return place.limit, 0, 0.0
+            return caller_window.limit, 0, 0.0
         now = _ns() // 1000
         window.settle(now, self._span)
-        return place.limit, window.used, window.reset(now, place.limit, self._span) / SECOND
+        return caller_window.limit, window.used, window.reset(now, caller_window.limit, self._span) / SECOND
 
     def detail(self, vhost: VirtualHost | None, client: str, wait: int) -> str:
         """Return the text of a 429 response. The next request is allowed in `wait` seconds."""
-        return self._told_of(self._place(vhost, client), wait)
+        return self._describe_limit(self._window_for(vhost, client), wait)
 
-    def _told_of(self, place: CallerWindow, wait: int) -> str:
+    def _describe_limit(self, caller_window: CallerWindow, wait: int) -> str:
         return (
-            f"the rate limit for {place.kind.of_what} is {counted(place.limit, 'request')} in "
+            f"the rate limit for {caller_window.kind.description} is {pluralize(caller_window.limit, 'request')} in "
             f"{self._seconds} s; retry in {wait} s"
         )
 
     # ---- local counting ----
 
-    def _alone(
-        self, exchange: Exchange, place: CallerWindow, units: int, now: int
+    def _charge_locally(
+        self, exchange: Exchange, caller_window: CallerWindow, units: int, now: int
     ) -> Reason | None:
-        window = self._table_of(place).find(place.key, now)
-        limit = place.limit
+        window = self._table_of(caller_window).find(caller_window.key, now)
+        limit = caller_window.limit
         wait = window.charge(now, units, limit, self._span)
-        if place.kind is LATER:
+        if caller_window.kind is API_CHARGED_WINDOW:
             wait = window.wait(now, 1, limit, self._span)
         if wait:
             reset = window.reset(now, limit, self._span)
-            return self._over(exchange, place, window.used, wait, reset)
+            return self._reject(exchange, caller_window, window.used, wait, reset)
         used = window.used
-        exchange.limits = self._fields(place, used, window.due - now if used else 0)
-        if self.store is None and place.kind is not LATER:
+        exchange.limits = self._build_headers(caller_window, used, window.due - now if used else 0)
+        if self.store is None and caller_window.kind is not API_CHARGED_WINDOW:
             exchange.charged = now
         return None
 
-    def _known(self, place: CallerWindow, now: int) -> LimitFields:
-        window = self._table_of(place).known(place.key)
+    def _local_headers(self, caller_window: CallerWindow, now: int) -> LimitHeaders:
+        window = self._table_of(caller_window).peek(caller_window.key)
         if window is None:
-            return self._fields(place, 0, 0)
+            return self._build_headers(caller_window, 0, 0)
         window.settle(now, self._span)
-        return self._fields(place, window.used, window.reset(now, place.limit, self._span))
+        return self._build_headers(caller_window, window.used, window.reset(now, caller_window.limit, self._span))
 
-    def _over(
-        self, exchange: Exchange, place: CallerWindow, used: int, wait: int, reset: int
+    def _reject(
+        self, exchange: Exchange, caller_window: CallerWindow, used: int, wait: int, reset: int
     ) -> Reason | None:
         """Reject a request that would be allowed in `wait` microseconds.
 
@@ -394,16 +394,16 @@ class Limits:
         """
         if wait < 0:
             wait = self._span.length
-        exchange.limits = self._fields(place, used, reset)
-        exchange.wait = -(-wait // SECOND)
-        exchange.detail = self._told_of(place, exchange.wait)
-        if place.kind is OWN and self._has_credentials(exchange):
+        exchange.limits = self._build_headers(caller_window, used, reset)
+        exchange.retry_after = -(-wait // SECOND)
+        exchange.detail = self._describe_limit(caller_window, exchange.retry_after)
+        if caller_window.kind is GATEWAY_WINDOW and self._has_credentials(exchange):
             return None
-        if place.kind is LATER and self._has_credentials(exchange):
+        if caller_window.kind is API_CHARGED_WINDOW and self._has_credentials(exchange):
             # Let the API reject it, so that the response covers every exhausted budget.
-            exchange.wait = 0
+            exchange.retry_after = 0
             return None
-        self._counters.rate_limited_requests[place.kind.name] += 1
+        self._counters.rate_limited_requests[caller_window.kind.name] += 1
         return Reason.RATE_LIMITED
 
     def _has_credentials(self, exchange: Exchange) -> bool:
@@ -413,141 +413,141 @@ class Limits:
         """
         if first_value(exchange.request.lines, b"authorization") is None:
             return False
-        caller = self._place(exchange.vhost, exchange.client).caller
+        caller = self._window_for(exchange.vhost, exchange.client).caller
         now = _ns() // 1000
-        window = self._table.find((SIGNED.name, "", caller), now)
-        return window.charge(now, 1, self._proofs, self._span) == 0
+        window = self._table.find((CREDENTIAL_WINDOW.name, "", caller), now)
+        return window.charge(now, 1, self._credential_limit, self._span) == 0
 
     # ---- shared counting in Redis ----
 
-    def _ask(
-        self, store: SharedCounters, exchange: Exchange, place: CallerWindow, units: int, now: int
+    def _charge_in_redis(
+        self, store: SharedCounters, exchange: Exchange, caller_window: CallerWindow, units: int, now: int
     ) -> Reason | FilterAction | None:
         if units:
-            full = self._known_full(store, place, units, now)
+            full = self._known_full(store, caller_window, units, now)
             if full is not None:
-                return self._over(exchange, place, *full)
-        check = self._check(place, units)
-        if store.ask((check,), self._told, (exchange, place, units), exchange.tenant):
+                return self._reject(exchange, caller_window, *full)
+        check = self._check(caller_window, units)
+        if store.submit((check,), self._on_reply, (exchange, caller_window, units), exchange.tenant):
             return FilterAction.WAIT
         self._counters.rate_limit_local_fallbacks += 1
-        return self._alone(exchange, place, units, now)
+        return self._charge_locally(exchange, caller_window, units, now)
 
     def _known_full(
-        self, store: SharedCounters, place: CallerWindow, units: int, now: int
+        self, store: SharedCounters, caller_window: CallerWindow, units: int, now: int
     ) -> tuple[int, int, int] | None:
         """Return `(used, wait, reset)` if the window is known to be full, otherwise None.
 
         This keeps a flood of rejected requests from reaching Redis.
         """
-        known = self._refused.get(place.key)
-        if known is not None:
-            used, until, limit = known
+        cached = self._full_windows.get(caller_window.key)
+        if cached is not None:
+            used, reset_at, limit = cached
             # A full window cannot change before the reset time that Redis reported.
-            if now < until and limit == place.limit:
-                return used, until - now, until - now
-            del self._refused[place.key]
+            if now < reset_at and limit == caller_window.limit:
+                return used, reset_at - now, reset_at - now
+            del self._full_windows[caller_window.key]
         if now < store.breaker.doubted_until * SECOND:
             # Only this process knows about requests admitted during the Redis outage. Overflow
             # windows are skipped because they also count other callers.
-            window = self._table_of(place).exclusive(place.key)
+            window = self._table_of(caller_window).exclusive(caller_window.key)
             if window is None:
                 return None
             window.settle(now, self._span)
-            wait = window.wait(now, units, place.limit, self._span)
+            wait = window.wait(now, units, caller_window.limit, self._span)
             if wait:
-                return window.used, wait, window.reset(now, place.limit, self._span)
+                return window.used, wait, window.reset(now, caller_window.limit, self._span)
         return None
 
-    def _told(
-        self, asked: tuple[Exchange, CallerWindow, int], wait: int, results: Sequence[int]
+    def _on_reply(
+        self, pending: tuple[Exchange, CallerWindow, int], wait: int, results: Sequence[int]
     ) -> None:
         """Handle a Redis reply or failure."""
         try:
-            self._go_on(
-                exchange=asked[0], place=asked[1], units=asked[2], wait=wait, results=results
+            self._apply_reply(
+                exchange=pending[0], caller_window=pending[1], units=pending[2], wait=wait, results=results
             )
         except Exception as error:
-            self._handler.crashed(asked[0], error)
+            self._handler.crashed(pending[0], error)
 
-    def _go_on(
-        self, exchange: Exchange, place: CallerWindow, units: int, wait: int, results: Sequence[int]
+    def _apply_reply(
+        self, exchange: Exchange, caller_window: CallerWindow, units: int, wait: int, results: Sequence[int]
     ) -> None:
         store = self.store
         assert store is not None
         now = _ns() // 1000
         reason: Reason | None = None
-        if wait == BROKEN:
+        if wait == CHECK_FAILED:
             self._counters.rate_limit_local_fallbacks += 1
-            reason = self._alone(exchange, place, units, now)
+            reason = self._charge_locally(exchange, caller_window, units, now)
         elif wait:
             used, reset = results
             # Gateway API windows are not cached, because refunds can free them early.
-            if wait > 0 and place.kind is not OWN:
-                if len(self._refused) >= _MOST_REFUSED:
-                    self._refused.clear()
-                self._refused[place.key] = (used, now + wait, place.limit)
-            reason = self._over(exchange, place, used, wait, reset)
+            if wait > 0 and caller_window.kind is not GATEWAY_WINDOW:
+                if len(self._full_windows) >= _MAX_FULL_WINDOWS:
+                    self._full_windows.clear()
+                self._full_windows[caller_window.key] = (used, now + wait, caller_window.limit)
+            reason = self._reject(exchange, caller_window, used, wait, reset)
         else:
             used, reset = results
             if units:
                 # Also count locally, as a fallback for when Redis is unavailable.
-                self._table_of(place).find(place.key, now).charge(
-                    now, units, place.limit, self._span
+                self._table_of(caller_window).find(caller_window.key, now).charge(
+                    now, units, caller_window.limit, self._span
                 )
-            exchange.limits = self._fields(place, used, reset)
+            exchange.limits = self._build_headers(caller_window, used, reset)
             exchange.charged = store.now
-            if place.kind is LATER:
+            if caller_window.kind is API_CHARGED_WINDOW:
                 exchange.charged = 0
-                if used >= place.limit:
-                    reason = self._over(exchange, place, used, reset, reset)
+                if used >= caller_window.limit:
+                    reason = self._reject(exchange, caller_window, used, reset, reset)
         if not exchange.stopped:
             self._handler.resume(exchange, reason)
 
-    def _check(self, place: CallerWindow, units: int, taken: int = 0) -> Check:
+    def _check(self, caller_window: CallerWindow, units: int, charged_at: int = 0) -> Check:
         assert self.store is not None
         # Callers and kinds contain no spaces, so an app ID cannot collide with another key.
-        name = " ".join(place.key)
-        return f"{self.store.prefix}{name}", place.limit, self._span.length, units, taken
+        name = " ".join(caller_window.key)
+        return f"{self.store.prefix}{name}", caller_window.limit, self._span.length, units, charged_at
 
     # ---- helpers ----
 
-    def _place(self, vhost: VirtualHost | None, client: str) -> CallerWindow:
+    def _window_for(self, vhost: VirtualHost | None, client: str) -> CallerWindow:
         caller = client if ":" not in client else self._caller(client)
         if vhost is None:
-            return CallerWindow(UNKNOWN, "", caller, self._unknown)
+            return CallerWindow(UNKNOWN, "", caller, self._unknown_limit)
         if not vhost.app_id:
-            return CallerWindow(OWN, "", caller, self._own)
+            return CallerWindow(GATEWAY_WINDOW, "", caller, self._gateway_limit)
         limit = vhost.policy.limit
         if limit is None:
-            limit = self._app
+            limit = self._app_limit
         return CallerWindow(APP, vhost.app_id, caller, limit, vhost.tenant)
 
-    def _table_of(self, place: CallerWindow) -> Table:
-        return self._tables.table(place.tenant, self._span) if place.tenant else self._table
+    def _table_of(self, caller_window: CallerWindow) -> Table:
+        return self._tables.table(caller_window.tenant, self._span) if caller_window.tenant else self._table
 
     def _caller(self, client: str) -> str:
         caller = self._callers.get(client)
         if caller is None:
-            if len(self._callers) >= _MOST_CALLERS:
+            if len(self._callers) >= _MAX_CALLERS:
                 self._callers.clear()
-            caller = self._callers[client] = caller_of(client)
+            caller = self._callers[client] = client_ip_key(client)
         return caller
 
-    def _fields(self, place: CallerWindow, used: int, reset: int) -> LimitFields:
+    def _build_headers(self, caller_window: CallerWindow, used: int, reset: int) -> LimitHeaders:
         """Return the rate limit headers. `reset` is microseconds until the quota increases."""
-        key = place.kind.name, place.limit
+        key = caller_window.kind.name, caller_window.limit
         policy = self._policies.get(key)
         if policy is None:
-            if len(self._policies) >= _MOST_POLICIES:
+            if len(self._policies) >= _MAX_POLICIES:
                 self._policies.clear()
             policy = self._policies[key] = LimitPolicy(*key, self._seconds)
         seconds = -(-reset // SECOND)
         # Clamp the value from Redis to the window length.
         if not 0 <= seconds <= self._seconds:
             seconds = self._seconds
-        return LimitFields(policy, used, seconds)
+        return LimitHeaders(policy, used, seconds)
 
 
-def _nobody(asked: object, wait: int, results: Sequence[int]) -> None:
+def _ignore_reply(pending: object, wait: int, results: Sequence[int]) -> None:
     """Ignore the Redis reply."""

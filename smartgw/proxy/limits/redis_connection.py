@@ -12,8 +12,8 @@ import hiredis
 
 from smartgw.base.telemetry.counters import StoreFault
 
-_FIRST: Final = 0.1
-_LAST: Final = 0.6
+_INITIAL_PROBE_DELAY: Final = 0.1
+_MAX_PROBE_DELAY: Final = 0.6
 """Maximum delay between probes, so the breaker closes within 2 s of Redis recovering."""
 
 
@@ -35,7 +35,7 @@ ERRORS: Final = {
 """Maps Redis error prefixes to failure reasons."""
 
 
-def fault_of(error: str) -> StoreFault:
+def classify_redis_error(error: str) -> StoreFault:
     """Classify a Redis error reply.
 
     Every word is checked because older servers put a script's error at the end.
@@ -47,7 +47,7 @@ def fault_of(error: str) -> StoreFault:
     return StoreFault.BAD_REPLY
 
 
-class StoreBreaker:
+class RedisBreaker:
     """The Redis circuit breaker. It starts open and closes after the first successful probe.
 
     Attributes:
@@ -59,12 +59,12 @@ class StoreBreaker:
             made during the outage.
     """
 
-    __slots__ = ("_delay", "_term", "closed", "doubted_until", "fault", "missed", "since")
+    __slots__ = ("_delay", "_window", "closed", "doubted_until", "fault", "missed", "since")
 
-    def __init__(self, term: float) -> None:
+    def __init__(self, window: float) -> None:
         """`window` is the window length in seconds, after which an outage has no effect."""
-        self._term = term
-        self._delay = _FIRST
+        self._window = window
+        self._delay = _INITIAL_PROBE_DELAY
         self.closed = False
         self.missed = False
         self.fault: StoreFault | None = None
@@ -81,27 +81,27 @@ class StoreBreaker:
 
     def delay(self) -> float:
         """Return the seconds until the next probe, with exponential backoff."""
-        delay, self._delay = self._delay, min(_LAST, 2 * self._delay)
+        delay, self._delay = self._delay, min(_MAX_PROBE_DELAY, 2 * self._delay)
         return delay
 
     def close(self, now: float) -> None:
         """Close the breaker after a successful probe."""
         if self.missed:
-            self.doubt(now)
+            self.enforce_local_counts(now)
         self.closed = True
         self.missed = False
-        self._delay = _FIRST
+        self._delay = _INITIAL_PROBE_DELAY
         self.since = now
 
-    def doubt(self, now: float) -> None:
+    def enforce_local_counts(self, now: float) -> None:
         """Also enforce local counts for one window, because Redis may have lost data."""
-        self.doubted_until = now + self._term
+        self.doubted_until = now + self._window
 
 
-_MOST_BYTES: Final = 1 << 20
+_MAX_REPLY_BYTES: Final = 1 << 20
 """Maximum buffered reply size, over ten times the largest expected reply."""
 
-Answered = Callable[[object], None]
+ReplyCallback = Callable[[object], None]
 
 
 class StoreError(Exception):
@@ -112,14 +112,14 @@ class StoreError(Exception):
         self.fault = fault
 
 
-def pack(words: Sequence[str | bytes | int]) -> bytes:
+def pack(args: Sequence[str | bytes | int]) -> bytes:
     """Encode a command in the Redis protocol (RESP)."""
     # The hiredis type stub wrongly declares a one-element tuple.
-    command: bytes = hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
+    command: bytes = hiredis.pack_command(tuple(args))  # type: ignore[arg-type]
     return command
 
 
-class StoreConnection(asyncio.Protocol):
+class RedisConnection(asyncio.Protocol):
     """A pipelined Redis connection.
 
     `on_lost` is called once with the reason when the connection closes. No `send` callback runs
@@ -131,7 +131,7 @@ class StoreConnection(asyncio.Protocol):
         self.lost: StoreFault | None = None
         self._transport: asyncio.Transport | None = None
         self._reader = hiredis.Reader()
-        self._waiting: deque[Answered] = deque()
+        self._waiting: deque[ReplyCallback] = deque()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -140,34 +140,34 @@ class StoreConnection(asyncio.Protocol):
         reader, waiting = self._reader, self._waiting
         try:
             reader.feed(data)
-            while (answer := reader.gets()) is not False:
+            while (reply := reader.gets()) is not False:
                 if not waiting:
                     self.close(StoreFault.BAD_REPLY)
                     return
-                waiting.popleft()(answer)
+                waiting.popleft()(reply)
                 if self.lost is not None:
                     return
         except hiredis.ProtocolError:
             self.close(StoreFault.BAD_REPLY)
             return
-        if reader.len() > _MOST_BYTES:
+        if reader.len() > _MAX_REPLY_BYTES:
             self.close(StoreFault.BAD_REPLY)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.close(StoreFault.CLOSED)
 
-    def send(self, command: bytes, answered: Answered) -> None:
+    def send(self, command: bytes, on_reply: ReplyCallback) -> None:
         """Send a packed command. `on_reply` gets the reply, possibly a hiredis.ReplyError."""
         assert self._transport is not None
-        self._waiting.append(answered)
+        self._waiting.append(on_reply)
         self._transport.write(command)
 
-    def redirect(self, answered: Answered) -> None:
+    def redirect(self, on_reply: ReplyCallback) -> None:
         """Pass all outstanding replies to `on_reply` instead of their original callbacks."""
         for index in range(len(self._waiting)):
-            self._waiting[index] = answered
+            self._waiting[index] = on_reply
 
-    async def call(self, *words: str | bytes | int) -> object:
+    async def call(self, *args: str | bytes | int) -> object:
         """Send a command and return its reply. Used only during connection setup.
 
         Raises:
@@ -177,30 +177,30 @@ class StoreConnection(asyncio.Protocol):
             raise StoreError(self.lost, "the connection is closed")
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
 
-        def answered(answer: object) -> None:
+        def on_reply(reply: object) -> None:
             if not future.done():
-                future.set_result(answer)
+                future.set_result(reply)
 
-        before = self.on_lost
+        previous_callback = self.on_lost
 
         def lost(fault: StoreFault) -> None:
             if not future.done():
                 future.set_exception(StoreError(fault, "the connection was closed"))
-            if before is not None:
-                before(fault)
+            if previous_callback is not None:
+                previous_callback(fault)
 
         self.on_lost = lost
         try:
-            self.send(pack(words), answered)
-            answer = await future
+            self.send(pack(args), on_reply)
+            reply = await future
         finally:
-            self.on_lost = before
-        if isinstance(answer, hiredis.ReplyError):
+            self.on_lost = previous_callback
+        if isinstance(reply, hiredis.ReplyError):
             # The error text may echo our arguments, so report only its first word.
             raise StoreError(
-                fault_of(str(answer)), f"replied with {str(answer).split(' ')[0][:40]}"
+                classify_redis_error(str(reply)), f"replied with {str(reply).split(' ')[0][:40]}"
             )
-        return answer
+        return reply
 
     def close(self, fault: StoreFault = StoreFault.CLOSED) -> None:
         """Close the connection. The server may still run the commands that were sent."""

@@ -14,13 +14,13 @@ from smartgw.base.os.exhaustion import exhausted
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.counters import StoreFault
-from smartgw.proxy.limits.redis_connection import StoreConnection, StoreError
-from smartgw_hosts.protocol.addresses import authority_of
+from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
+from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.resolver import CachingResolver
 
 
 @dataclass(frozen=True, slots=True)
-class StoreAddress:
+class RedisAddress:
     """The address of a server: `host` and `port`, or `path` of a Unix socket."""
 
     host: str = ""
@@ -30,11 +30,11 @@ class StoreAddress:
     def __str__(self) -> str:
         if self.path:
             return self.path
-        return authority_of(self.host, self.port)
+        return format_authority(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class Places:
+class RedisTarget:
     """Redis connection settings.
 
     Attributes:
@@ -47,7 +47,7 @@ class Places:
     """
 
     kind: Literal["standalone", "sentinel", "cluster"]
-    addresses: tuple[StoreAddress, ...]
+    addresses: tuple[RedisAddress, ...]
     primary: str = ""
     username: str | None = None
     password: str | None = None
@@ -56,16 +56,16 @@ class Places:
     resolver: CachingResolver = field(default_factory=CachingResolver, compare=False)
 
 
-async def connect(places: Places, tag: str) -> StoreConnection:
+async def connect(target: RedisTarget, tag: str) -> RedisConnection:
     """Connect to the server that holds the keys with this hash tag.
 
     Raises:
         StoreError: no server is usable.
     """
-    if places.kind == "standalone":
-        return await _sign_in(places, places.addresses[0], places.database)
-    if places.kind == "sentinel":
-        connection = await _sign_in(places, await _primary(places), places.database)
+    if target.kind == "standalone":
+        return await _connect_and_authenticate(target, target.addresses[0], target.database)
+    if target.kind == "sentinel":
+        connection = await _connect_and_authenticate(target, await _find_primary(target), target.database)
         role = await connection.call("ROLE")
         if not isinstance(role, list) or role[:1] != [b"master"]:
             # After a failover, Sentinel may report the old primary for a few seconds.
@@ -74,7 +74,7 @@ async def connect(places: Places, tag: str) -> StoreConnection:
                 StoreFault.READONLY, "the server that Sentinel reports as primary is a replica"
             )
         return connection
-    return await _sign_in(places, await _member(places, slot_of(tag)), 0)
+    return await _connect_and_authenticate(target, await _find_slot_owner(target, slot_of(tag)), 0)
 
 
 def slot_of(tag: str) -> int:
@@ -86,78 +86,78 @@ def slot_of(tag: str) -> int:
     return slot
 
 
-async def _primary(places: Places) -> StoreAddress:
+async def _find_primary(target: RedisTarget) -> RedisAddress:
     error = StoreError(StoreFault.REFUSED, "no Sentinel knows the primary")
-    for address in places.addresses:
+    for address in target.addresses:
         try:
-            sentinel = await _open(places, address)
+            sentinel = await _open(target, address)
             try:
-                found = await _asked(sentinel, places)
+                reply = await _query_sentinel(sentinel, target)
             finally:
                 sentinel.close()
-        except StoreError as failed:
-            error = failed
+        except StoreError as failure:
+            error = failure
             continue
-        if isinstance(found, list) and len(found) == 2:
-            return _address(found, address)
+        if isinstance(reply, list) and len(reply) == 2:
+            return _parse_address(reply, address)
     raise error
 
 
-async def _asked(sentinel: StoreConnection, places: Places) -> object:
+async def _query_sentinel(sentinel: RedisConnection, target: RedisTarget) -> object:
     """Ask a Sentinel for the primary, authenticating only if the Sentinel requires it."""
-    words = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", places.primary)
+    args = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", target.primary)
     try:
-        return await sentinel.call(*words)
+        return await sentinel.call(*args)
     except StoreError as error:
         if error.fault is not StoreFault.AUTH:
             raise
-    await _authenticate(sentinel, places)
-    return await sentinel.call(*words)
+    await _authenticate(sentinel, target)
+    return await sentinel.call(*args)
 
 
-async def _member(places: Places, slot: int) -> StoreAddress:
+async def _find_slot_owner(target: RedisTarget, slot: int) -> RedisAddress:
     error = StoreError(StoreFault.REFUSED, "no Redis Cluster node is reachable")
-    for address in places.addresses:
+    for address in target.addresses:
         try:
-            member = await _sign_in(places, address, 0)
+            node = await _connect_and_authenticate(target, address, 0)
             try:
-                slots = await member.call("CLUSTER", "SLOTS")
+                slots = await node.call("CLUSTER", "SLOTS")
             finally:
-                member.close()
-        except StoreError as failed:
-            error = failed
+                node.close()
+        except StoreError as failure:
+            error = failure
             continue
-        for part in slots if isinstance(slots, list) else ():
-            if _holds(part, slot):
-                return _address(part[2], address)
+        for slot_range in slots if isinstance(slots, list) else ():
+            if _covers_slot(slot_range, slot):
+                return _parse_address(slot_range[2], address)
         error = StoreError(StoreFault.MOVED, f"no Redis Cluster node serves slot {slot}")
     raise error
 
 
-def _holds(part: object, slot: int) -> bool:
+def _covers_slot(slot_range: object, slot: int) -> bool:
     """Return whether a CLUSTER SLOTS entry includes this slot."""
-    match part:
+    match slot_range:
         case [int() as first, int() as last, [*_], *_]:
             return first <= slot <= last
     return False
 
 
-def _address(told: list[object], asked: StoreAddress) -> StoreAddress:
+def _parse_address(reply: list[object], queried_address: RedisAddress) -> RedisAddress:
     """Parse an address in a reply. An empty hostname means the server that was queried."""
-    match told:
+    match reply:
         case [bytes() as host, (bytes() | int()) as port, *_] if len(host) < 256:
             try:
-                return StoreAddress(host.decode("ascii") or asked.host, int(port))
+                return RedisAddress(host.decode("ascii") or queried_address.host, int(port))
             except ValueError:
                 pass
-    raise StoreError(StoreFault.BAD_REPLY, f"{asked}: replied with an invalid address")
+    raise StoreError(StoreFault.BAD_REPLY, f"{queried_address}: replied with an invalid address")
 
 
-async def _sign_in(places: Places, address: StoreAddress, database: int) -> StoreConnection:
-    connection = await _open(places, address)
+async def _connect_and_authenticate(target: RedisTarget, address: RedisAddress, database: int) -> RedisConnection:
+    connection = await _open(target, address)
     try:
-        if places.password is not None:
-            await _authenticate(connection, places)
+        if target.password is not None:
+            await _authenticate(connection, target)
         if database:
             await connection.call("SELECT", database)
     except BaseException:
@@ -166,19 +166,19 @@ async def _sign_in(places: Places, address: StoreAddress, database: int) -> Stor
     return connection
 
 
-async def _authenticate(connection: StoreConnection, places: Places) -> None:
-    user = () if places.username is None else (places.username,)
-    await connection.call("AUTH", *user, places.password or "")
+async def _authenticate(connection: RedisConnection, target: RedisTarget) -> None:
+    user = () if target.username is None else (target.username,)
+    await connection.call("AUTH", *user, target.password or "")
 
 
-async def _open(places: Places, address: StoreAddress) -> StoreConnection:
+async def _open(target: RedisTarget, address: RedisAddress) -> RedisConnection:
     loop = asyncio.get_running_loop()
     try:
         if address.path:
-            _, connection = await loop.create_unix_connection(StoreConnection, address.path)
+            _, connection = await loop.create_unix_connection(RedisConnection, address.path)
         else:
-            _, connection = await places.resolver.connect(
-                StoreConnection, address.host, address.port, places.tls
+            _, connection = await target.resolver.connect(
+                RedisConnection, address.host, address.port, target.tls
             )
     except ssl.SSLError as error:
         raise StoreError(StoreFault.TLS, f"{address}: {error.reason or error}") from None
@@ -191,7 +191,7 @@ async def _open(places: Places, address: StoreAddress) -> StoreConnection:
     return connection
 
 
-def store_places(settings: Settings) -> Places | None:
+def redis_target(settings: Settings) -> RedisTarget | None:
     """Return the Redis connection settings, or None if Redis is not configured.
 
     Raises OSError if a file in the settings cannot be read.
@@ -204,15 +204,15 @@ def store_places(settings: Settings) -> Places | None:
     for server in store.servers:
         scheme, _, rest = server.partition("://")
         if scheme == "unix":
-            addresses.append(StoreAddress(path=rest))
+            addresses.append(RedisAddress(path=rest))
             continue
-        place, _, number = rest.partition("/")
-        addresses.append(StoreAddress(*split_host_port(place)))
+        host_port, _, number = rest.partition("/")
+        addresses.append(RedisAddress(*split_host_port(host_port)))
         database, tls = int(number or 0), scheme in ("valkeys", "rediss")
     password = None
     if store.password_file is not None:
         password = store.password_file.read_text().partition("\n")[0].strip("\r")
-    return Places(
+    return RedisTarget(
         kind=store.mode,
         addresses=tuple(addresses),
         primary=store.sentinel_primary or "",

@@ -10,7 +10,7 @@ from typing import Final
 from smartgw.base.clock import SECOND
 
 _CELLS: Final = 240
-_PLACES: Final = 250
+_STEPS_PER_CELL: Final = 250
 """Subdivisions per cell, so that a timestamp's position in its cell fits in one byte."""
 
 
@@ -21,16 +21,16 @@ class Span:
     Attributes:
         length: length of the window (t-length, t].
         cell: timestamps within one cell are merged into the last one. It is 1/240 of the length.
-        place: precision of a merged timestamp, which is rounded up.
+        step: precision of a merged timestamp, which is rounded up.
     """
 
     length: int
     cell: int
-    place: int
+    step: int
 
     @classmethod
     def of(cls, seconds: float) -> "Span":
         """Return the span for a length in seconds, at least 0.001."""
         length = round(seconds * SECOND)
-        place = max(1, -(-length // (_CELLS * _PLACES)))
-        return cls(length, place * _PLACES, place)
+        step = max(1, -(-length // (_CELLS * _STEPS_PER_CELL)))
+        return cls(length, step * _STEPS_PER_CELL, step)

@@ -12,13 +12,13 @@ from smartgw.base.table_quota import TableQuota
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import Window
 
-SHARED: Final = 16_384
+MAX_OVERFLOW_WINDOWS: Final = 16_384
 """Maximum overflow windows per table. A flood of millions of callers puts a few hundred in each,
 which fits within a limit of 600.
 """
-_TIDIED: Final = 5_000
+_MAX_EVICTIONS: Final = 5_000
 """Maximum windows freed per `evict_idle` call, which takes about a millisecond."""
-_TIDIED_TABLES: Final = 1_000
+_MAX_TABLES_VISITED: Final = 1_000
 """Maximum tables visited per `TenantTables.evict_idle` call."""
 
 
@@ -35,17 +35,17 @@ class Table:
     """
 
     __slots__ = (
-        "_before",
-        "_going",
+        "_previous",
+        "_expired",
         "_overflow_quota",
         "_overflowed_at",
         "_quota",
         "_shared",
-        "_since",
+        "_rotated_at",
         "_slots",
-        "_young",
+        "_current",
         "span",
-        "squeezed",
+        "overflows",
         "tenant",
     )
 
@@ -55,19 +55,19 @@ class Table:
         """`capacity`: maximum number of windows. In a `group`, its quotas apply instead."""
         self.span = span
         self.tenant = tenant
-        self.squeezed = 0
+        self.overflows = 0
         self._quota: TableQuota = TableQuota(capacity) if group is None else group.quota
         self._overflow_quota: TableQuota = (
-            TableQuota(SHARED) if group is None else group.overflow_quota
+            TableQuota(MAX_OVERFLOW_WINDOWS) if group is None else group.overflow_quota
         )
-        self._young: dict[Hashable, Window] = {}
-        self._before: dict[Hashable, Window] = {}
-        self._going: dict[Hashable, Window] = {}
+        self._current: dict[Hashable, Window] = {}
+        self._previous: dict[Hashable, Window] = {}
+        self._expired: dict[Hashable, Window] = {}
         self._shared: dict[int, Window] = {}
         # The number of overflow windows is fixed while any is in use, so that keys keep theirs.
         self._slots = 0
         self._overflowed_at = 0
-        self._since = 0
+        self._rotated_at = 0
 
     @property
     def capacity(self) -> int:
@@ -76,14 +76,14 @@ class Table:
 
     def __len__(self) -> int:
         """The number of windows in memory, including empty ones."""
-        return len(self._young) + len(self._before) + len(self._going) + len(self._shared)
+        return len(self._current) + len(self._previous) + len(self._expired) + len(self._shared)
 
     def find(self, key: Hashable, now: int) -> Window:
         """Return the window of a key, which may be new. Call `Window.settle` before you read it."""
-        window = self._young.get(key)
-        return self._elsewhere(key, now) if window is None else window
+        window = self._current.get(key)
+        return self._promote_or_create(key, now) if window is None else window
 
-    def known(self, key: Hashable) -> Window | None:
+    def peek(self, key: Hashable) -> Window | None:
         """Return the window of a key, or None. Call `Window.settle` before you read it."""
         window = self.exclusive(key)
         if window is None and self._slots:
@@ -91,21 +91,21 @@ class Table:
         return window
 
     def exclusive(self, key: Hashable) -> Window | None:
-        """Return the window of a key like `known`, but never an overflow window."""
-        return self._young.get(key) or self._before.get(key)
+        """Return the window of a key like `peek`, but never an overflow window."""
+        return self._current.get(key) or self._previous.get(key)
 
-    def _elsewhere(self, key: Hashable, now: int) -> Window:
+    def _promote_or_create(self, key: Hashable, now: int) -> Window:
         """Return the window of a key that was not used in this period."""
-        if now - self._since >= self.span.length:
-            self._turn(now)
-        window = self._before.pop(key, None)
+        if now - self._rotated_at >= self.span.length:
+            self._rotate(now)
+        window = self._previous.pop(key, None)
         if window is None:
             self._free(2)
             if self._must_overflow(key, now):
                 return self._overflow(key, now)
             self._quota.add(self.tenant)
             window = Window()
-        self._young[key] = window
+        self._current[key] = window
         return window
 
     def _must_overflow(self, key: Hashable, now: int) -> bool:
@@ -118,10 +118,10 @@ class Table:
         return not self._quota.available(self.tenant)
 
     def _overflow(self, key: Hashable, now: int) -> Window:
-        self.squeezed += 1
+        self.overflows += 1
         self._overflowed_at = now
         if not self._slots:
-            self._slots = max(1, min(SHARED, self._overflow_quota.available(self.tenant)))
+            self._slots = max(1, min(MAX_OVERFLOW_WINDOWS, self._overflow_quota.available(self.tenant)))
             self._overflow_quota.add(self.tenant, self._slots)
         slot = hash(key) % self._slots
         window = self._shared.get(slot)
@@ -129,30 +129,30 @@ class Table:
             window = self._shared[slot] = Window()
         return window
 
-    def _turn(self, now: int) -> None:
-        self._since = now
+    def _rotate(self, now: int) -> None:
+        self._rotated_at = now
         # Release any expired windows that `evict_idle` has not freed yet.
-        self._quota.remove(self.tenant, len(self._going))
-        self._going = self._before
-        self._before = self._young
-        self._young = {}
+        self._quota.remove(self.tenant, len(self._expired))
+        self._expired = self._previous
+        self._previous = self._current
+        self._current = {}
         if self._slots and now - self._overflowed_at >= self.span.length + self.span.cell:
             self._overflow_quota.remove(self.tenant, self._slots)
             self._shared.clear()
             self._slots = 0
 
-    def tidy(self, now: int, limit: int = _TIDIED) -> int:
+    def evict_idle(self, now: int, limit: int = _MAX_EVICTIONS) -> int:
         """Free up to `limit` unused windows, and return how many. Call it about once a second."""
-        if now - self._since >= self.span.length:
-            self._turn(now)
+        if now - self._rotated_at >= self.span.length:
+            self._rotate(now)
         return self._free(limit)
 
     def _free(self, limit: int) -> int:
-        going = self._going
-        count = min(limit, len(going))
+        expired = self._expired
+        count = min(limit, len(expired))
         if count:
             for _ in range(count):
-                going.popitem()
+                expired.popitem()
             self._quota.remove(self.tenant, count)
         return count
 
@@ -168,22 +168,22 @@ class TenantTables:
     def __init__(self, capacity: int) -> None:
         """`capacity`: maximum number of windows of one tenant."""
         self.quota = TableQuota(capacity)
-        self.overflow_quota = TableQuota(4 * SHARED)
+        self.overflow_quota = TableQuota(4 * MAX_OVERFLOW_WINDOWS)
         self._tables: dict[tuple[str, int], Table] = {}
         self._rotation: deque[Table] = deque()
-        self._squeezed_in_removed = 0
+        self._removed_overflows = 0
 
     def __len__(self) -> int:
         """The number of windows in memory."""
         return sum([len(table) for table in self._rotation])
 
     @property
-    def squeezed(self) -> int:
+    def overflows(self) -> int:
         """How often a new caller got an overflow window."""
-        return self._squeezed_in_removed + sum([table.squeezed for table in self._rotation])
+        return self._removed_overflows + sum([table.overflows for table in self._rotation])
 
     def table(self, tenant: str, span: Span) -> Table:
-        """Return a table. Only those of the empty tenant may be kept across calls of `tidy`."""
+        """Return a table. Only those of the empty tenant may be kept across calls of `evict_idle`."""
         table = self._tables.get((tenant, span.length))
         if table is None:
             table = Table(span, self.quota.capacity, tenant, self)
@@ -191,16 +191,16 @@ class TenantTables:
             self._rotation.append(table)
         return table
 
-    def tidy(self, now: int) -> None:
+    def evict_idle(self, now: int) -> None:
         """Free some unused windows and empty tables. Call it about once a second."""
-        budget = _TIDIED
-        for _ in range(min(_TIDIED_TABLES, len(self._rotation))):
+        budget = _MAX_EVICTIONS
+        for _ in range(min(_MAX_TABLES_VISITED, len(self._rotation))):
             table = self._rotation.popleft()
-            budget -= table.tidy(now, budget)
+            budget -= table.evict_idle(now, budget)
             if len(table) or not table.tenant:
                 self._rotation.append(table)
             else:
-                self._squeezed_in_removed += table.squeezed
+                self._removed_overflows += table.overflows
                 del self._tables[table.tenant, table.span.length]
             if not budget:
                 return

@@ -13,7 +13,7 @@ DAY: Final = 86_400 * SECOND
 NEVER: Final = -1
 """The wait value for a charge that exceeds the limit itself."""
 
-_MOST: Final = 255
+_MAX_PACKED_UNITS: Final = 255
 
 
 class Window:
@@ -46,10 +46,10 @@ class Window:
 
     def charge(self, now: int, units: int, limit: int, span: Span) -> int:
         """Charge units if they fit. Return 0, the time until they fit, or NEVER."""
-        at = now if self.newest <= now < self.due else self.settle(now, span)
+        timestamp = now if self.newest <= now < self.due else self.settle(now, span)
         if self.used + units > limit:
             return self.wait(now, units, limit, span)
-        self.add(at, units, span)
+        self.add(timestamp, units, span)
         return 0
 
     def settle(self, now: int, span: Span) -> int:
@@ -59,31 +59,31 @@ class Window:
         late.
         """
         if now < self.newest:
-            back = (self.newest - now) // span.cell * span.cell
-            self.newest -= back
-            self.due -= back
-            self.end -= back
+            shift = (self.newest - now) // span.cell * span.cell
+            self.newest -= shift
+            self.due -= shift
+            self.end -= shift
             now = self.newest
         if now < self.due:
             return now
-        edge = now - span.length
+        cutoff = now - span.length
         packed = self.packed
-        if self.newest <= edge or not self.used:
+        if self.newest <= cutoff or not self.used:
             self.used = self.count = 0
             self.packed = b""
             return now
         # The newest timestamp has not expired, so only packed ones need removing.
         stamp = self.due - span.length
-        cell = stamp - packed[1] * span.place
+        cell = stamp - packed[1] * span.step
         start = 0
-        while stamp <= edge:
+        while stamp <= cutoff:
             self.used -= packed[start + 2]
             start += 3
             if start == len(packed):
                 stamp = self.newest
                 break
             cell += packed[start] * span.cell
-            stamp = cell + packed[start + 1] * span.place
+            stamp = cell + packed[start + 1] * span.step
         self.packed = packed[start:]
         self.due = stamp + span.length
         return now
@@ -110,15 +110,15 @@ class Window:
     def _pack(self, span: Span) -> None:
         """Move the newest timestamp to the packed ones, which rounds it."""
         start = self.end - span.cell
-        place = -((start - self.newest) // span.place)
+        step = -((start - self.newest) // span.step)
         packed = bytearray(self.packed)
         if not packed:
-            self.due = start + place * span.place + span.length
+            self.due = start + step * span.step + span.length
             self.gap = 0
         count, gap = self.count, self.gap
         while count > 0:
-            packed += bytes((gap, place, min(count, _MOST)))
-            count -= _MOST
+            packed += bytes((gap, step, min(count, _MAX_PACKED_UNITS)))
+            count -= _MAX_PACKED_UNITS
             gap = 0
         self.packed = bytes(packed)
         self.gap = 0
@@ -128,26 +128,26 @@ class Window:
 
         Other charges can make it longer.
         """
-        over = self.used + units - limit
-        if over <= 0 or not units:
+        excess = self.used + units - limit
+        if excess <= 0 or not units:
             return 0
         if units > limit:
             return NEVER
         packed = self.packed
         stamp = self.due - span.length
         if packed:
-            cell = stamp - packed[1] * span.place
+            cell = stamp - packed[1] * span.step
             start = 0
             while True:
-                over -= packed[start + 2]
-                if over <= 0:
+                excess -= packed[start + 2]
+                if excess <= 0:
                     break
                 start += 3
                 if start == len(packed):
                     stamp = self.newest
                     break
                 cell += packed[start] * span.cell
-                stamp = cell + packed[start + 1] * span.place
+                stamp = cell + packed[start + 1] * span.step
         return stamp + span.length - now
 
     def reset(self, now: int, limit: int, span: Span) -> int:
@@ -159,31 +159,31 @@ class Window:
             return self.wait(now, 1, limit, span)
         return self.due - now
 
-    def refund(self, at: int, units: int, span: Span) -> None:
-        """Return the units of a charge made at `at`. The window must be settled.
+    def refund(self, timestamp: int, units: int, span: Span) -> None:
+        """Return the units of a charge made at `timestamp`. The window must be settled.
 
         If they are no longer in the newest timestamp, the oldest units are removed. The others then
         count longer, never shorter.
         """
         units = min(units, self.used)
-        if self.end - span.cell <= at < self.end and self.count >= units:
+        if self.end - span.cell <= timestamp < self.end and self.count >= units:
             self.count -= units
             self.used -= units
             return
         while units > 0 and self.packed:
             packed = self.packed
-            taken = min(units, packed[2])
-            units -= taken
-            self.used -= taken
-            if taken < packed[2]:
-                self.packed = packed[:2] + bytes((packed[2] - taken,)) + packed[3:]
+            refunded = min(units, packed[2])
+            units -= refunded
+            self.used -= refunded
+            if refunded < packed[2]:
+                self.packed = packed[:2] + bytes((packed[2] - refunded,)) + packed[3:]
             elif len(packed) == 3:
                 self.packed = b""
                 self.due = self.newest + span.length
             else:
-                cell = self.due - span.length - packed[1] * span.place + packed[3] * span.cell
+                cell = self.due - span.length - packed[1] * span.step + packed[3] * span.cell
                 self.packed = packed[3:]
-                self.due = cell + packed[4] * span.place + span.length
+                self.due = cell + packed[4] * span.step + span.length
         self.count -= units
         self.used -= units
 

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings, PluginRefusal
 from smartgw.routing.rules.networks import Networks
 from smartgw.routing.rules.routed import Routed
 
@@ -11,20 +11,20 @@ if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
 
-class AddressesPlugin(Plugin):
+class IpFilterPlugin(Plugin):
     """Rejects clients by IP address. If `allow` is set, unlisted addresses are rejected."""
 
     guard = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._networks = Networks()
-        self._others = not self._networks.read(settings, "allow", allowed=True)
-        if not self._networks.read(settings, "deny", allowed=False) and self._others:
+        self._allow_by_default = not self._networks.read(settings, "allow", allowed=True)
+        if not self._networks.read(settings, "deny", allowed=False) and self._allow_by_default:
             settings.refuse("", "has no addresses; set allow or deny")
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         allowed = self._networks.find(exchange.client)
-        if self._others if allowed is None else allowed:
+        if self._allow_by_default if allowed is None else allowed:
             return None
         return PluginRefusal(Reason.IP_DENIED)

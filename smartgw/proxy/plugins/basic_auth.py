@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
-from smartgw.base.secrets import secret_in
+from smartgw.base.secrets import split_secret_reference
 from smartgw.base.table_quota import TableQuota
-from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
-from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, decoy_hash, is_hash, matches
+from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, decoy_hash, is_hash, verify_password
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
@@ -31,7 +31,7 @@ _MAX_TEXT: Final = 200
 
 
 @dataclass(frozen=True, repr=False)
-class CheckPassword(Ask):
+class CheckPassword(PluginOperation):
     """Compares a password with its hash.
 
     The result is a bool, or BUSY if too many others are being checked.
@@ -49,7 +49,7 @@ class BasicAuthPlugin(Plugin):
 
     guard = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         realm = settings.text("realm", _MAX_TEXT, "login")
         if not realm.isprintable() or not realm.isascii() or '"' in realm or "\\" in realm:
@@ -61,10 +61,10 @@ class BasicAuthPlugin(Plugin):
         self._hashes: dict[bytes, str] = {}
         users = settings.form("users")
         for name in users:
-            hashed = settings.revealed(written := users.text(name, _MAX_TEXT))
+            hashed = settings.resolve_secret(raw_value := users.text(name, _MAX_TEXT))
             # During validation, a secret reference is not resolved yet.
-            is_name = hashed is written and secret_in(written)[1] is not None
-            if not is_name and not is_hash(hashed):
+            is_secret_reference = hashed is raw_value and split_secret_reference(raw_value)[1] is not None
+            if not is_secret_reference and not is_hash(hashed):
                 users.refuse(
                     name,
                     "must be a hash from `smartgw hash-password`, or a bcrypt hash (`htpasswd "
@@ -89,9 +89,9 @@ class BasicAuthPlugin(Plugin):
             return CheckPassword(name + b":" + password, self._decoy)
         return CheckPassword(password, hashed)
 
-    def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if result == BUSY:
-            exchange.reached = CapacityLimit.PASSWORD_CHECKS
+            exchange.exceeded_limit = CapacityLimit.PASSWORD_CHECKS
             return PluginRefusal(Reason.OVERLOADED)
         if result is not True:
             return self._refusal
@@ -114,32 +114,32 @@ def _credentials(lines: list[bytes]) -> tuple[bytes | None, bytes]:
 
 
 _MAX_WAITING: Final = 72
-_MAX_OF_APP: Final = 8
+_MAX_CHECKS_PER_APP: Final = 8
 """Maximum queued checks per app, so that a flood against one app does not block others."""
-_MAX_OF_CHECK: Final = 256
+_MAX_WAITERS_PER_CHECK: Final = 256
 """Maximum requests waiting on one check. Browsers request a page's assets in parallel."""
-_MAX_KNOWN: Final = 4_096
+_MAX_CACHED_RESULTS: Final = 4_096
 """Maximum cached results per tenant, counted separately for valid and invalid passwords."""
 _NICE: Final = 10
-Then = Callable[[Exchange, object], None]
+ResultCallback = Callable[[Exchange, object], None]
 
 
 class _Check:
     """A password to hash, and the requests that wait for the result."""
 
-    def __init__(self, key: bytes, asked: CheckPassword, tenant: str, app_id: str) -> None:
+    def __init__(self, key: bytes, operation: CheckPassword, tenant: str, app_id: str) -> None:
         self.key = key
-        self.asked = asked
+        self.operation = operation
         self.tenant = tenant
         self.app_id = app_id
-        self.waiters: list[tuple[Exchange, Then]] = []
+        self.waiters: list[tuple[Exchange, ResultCallback]] = []
 
 
 class _ResultCache:
     """Keys of checked passwords. A tenant that has used its quota evicts only its own."""
 
     def __init__(self) -> None:
-        self._quota = TableQuota(_MAX_KNOWN)
+        self._quota = TableQuota(_MAX_CACHED_RESULTS)
         self._keys: dict[str, set[bytes]] = {}
 
     def has(self, tenant: str, key: bytes) -> bool:
@@ -163,42 +163,42 @@ class PasswordChecks:
     def __init__(self) -> None:
         self._secret = secrets.token_bytes(32)
         # Separate caches, so that a flood of wrong passwords cannot evict valid ones.
-        self._right = _ResultCache()
-        self._wrong = _ResultCache()
+        self._valid = _ResultCache()
+        self._invalid = _ResultCache()
         self._checks: dict[tuple[str, bytes], _Check] = {}
         # The check that is being hashed stays in the queue, so that it counts against its share.
         self._queue: FairQueue[_Check] = FairQueue()
         self._hashing = False
         self._stopped = False
-        self._thread = ThreadPoolExecutor(1, "passwords", _calm)
+        self._thread = ThreadPoolExecutor(1, "passwords", _lower_priority)
 
-    def check(self, exchange: Exchange, asked: CheckPassword, then: Then) -> object:
+    def check(self, exchange: Exchange, operation: CheckPassword, callback: ResultCallback) -> object:
         """Return whether a password is valid, or None if `callback` will get the result later."""
         assert exchange.vhost is not None
         tenant = exchange.tenant
-        text = asked.hashed.encode() + asked.password
+        text = operation.hashed.encode() + operation.password
         key = hashlib.blake2b(text, key=self._secret, digest_size=16).digest()
-        if self._right.has(tenant, key):
+        if self._valid.has(tenant, key):
             return True
-        if self._wrong.has(tenant, key):
+        if self._invalid.has(tenant, key):
             return False
         check = self._checks.get((tenant, key))
         if check is None:
             if not self._has_room(tenant, exchange.vhost.app_id):
                 return BUSY
-            check = self._checks[tenant, key] = _Check(key, asked, tenant, exchange.vhost.app_id)
+            check = self._checks[tenant, key] = _Check(key, operation, tenant, exchange.vhost.app_id)
             self._queue.add(check)
-        elif len(check.waiters) >= _MAX_OF_CHECK:
+        elif len(check.waiters) >= _MAX_WAITERS_PER_CHECK:
             return BUSY
-        check.waiters.append((exchange, then))
+        check.waiters.append((exchange, callback))
         self._hash_next()
         return None
 
     def _has_room(self, tenant: str, app_id: str) -> bool:
         share = self._queue.share
-        if tenant and not share.of_tenant(tenant):
+        if tenant and not share.tenant_usage(tenant):
             return True  # The queue is small, so a few tenants together could fill it.
-        return share.of_member(app_id) < _MAX_OF_APP and share.allows(_MAX_WAITING, tenant, app_id)
+        return share.member_usage(app_id) < _MAX_CHECKS_PER_APP and share.allows(_MAX_WAITING, tenant, app_id)
 
     def _hash_next(self) -> None:
         if self._hashing or self._stopped or not self._queue:
@@ -206,20 +206,20 @@ class PasswordChecks:
         self._hashing = True
         check = self._queue.peek()
         loop = asyncio.get_running_loop()
-        work = loop.run_in_executor(self._thread, matches, check.asked.password, check.asked.hashed)
-        work.add_done_callback(partial(self._hashed, check))
+        work = loop.run_in_executor(self._thread, verify_password, check.operation.password, check.operation.hashed)
+        work.add_done_callback(partial(self._on_hashed, check))
 
-    def _hashed(self, check: _Check, work: asyncio.Future[bool]) -> None:
+    def _on_hashed(self, check: _Check, work: asyncio.Future[bool]) -> None:
         if work.cancelled():
             return  # shutting down
         self._hashing = False
         self._queue.take(check)
         del self._checks[check.tenant, check.key]
         self._hash_next()
-        right = work.result()
-        (self._right if right else self._wrong).add(check.tenant, check.key)
-        for exchange, then in check.waiters:
-            then(exchange, right)
+        valid = work.result()
+        (self._valid if valid else self._invalid).add(check.tenant, check.key)
+        for exchange, callback in check.waiters:
+            callback(exchange, valid)
 
     def stop(self) -> None:
         """Stop the thread after its current check."""
@@ -227,6 +227,6 @@ class PasswordChecks:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
 
-def _calm() -> None:
+def _lower_priority() -> None:
     """Lower this thread's priority so that request handling comes first (Linux)."""
     os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICE)

@@ -3,45 +3,45 @@
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings, PluginRefusal
 from smartgw.routing.rules.routed import Routed
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
-_MOST: Final = 1 << 50
+_MAX_LIMIT_BYTES: Final = 1 << 50
 MAX_SECONDS: Final = 3_600
 
 
-class BodyPlugin(Plugin):
+class BodyLimitPlugin(Plugin):
     """Rejects bodies over `max_bytes`. Streamed bodies are rejected once they exceed it."""
 
     guard = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
-        self._most = settings.number("max_bytes", 0, _MOST)
+        self._max_bytes = settings.number("max_bytes", 0, _MAX_LIMIT_BYTES)
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
-        if routed.most is None or self._most < routed.most:
-            routed.most = self._most
-        if max(exchange.request.length, exchange.received) > self._most:
-            return PluginRefusal(Reason.BODY_TOO_LARGE, too_large(self._most))
+        if routed.max_body_bytes is None or self._max_bytes < routed.max_body_bytes:
+            routed.max_body_bytes = self._max_bytes
+        if max(exchange.request.length, exchange.received) > self._max_bytes:
+            return PluginRefusal(Reason.BODY_TOO_LARGE, body_limit_detail(self._max_bytes))
         return None
 
 
-def too_large(most: int) -> str:
+def body_limit_detail(max_bytes: int) -> str:
     """Return the error detail for an oversized body."""
-    return f"the limit is {most:,} bytes"
+    return f"the limit is {max_bytes:,} bytes"
 
 
 class TimeoutPlugin(Plugin):
     """Sets the response header timeout. If there are several, the last one wins."""
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._seconds = settings.number("seconds", 1, MAX_SECONDS)
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
-        routed.seconds = self._seconds
+        routed.timeout = self._seconds
         return None

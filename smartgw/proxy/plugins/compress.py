@@ -8,12 +8,12 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 from weakref import finalize
 
-from smartgw.base.fair_share import FairShare, may_have_more
-from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin
+from smartgw.base.fair_share import FairShare, can_acquire_share
+from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin
 from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import CHUNKED
-from smartgw_hosts.http.syntax import members
+from smartgw_hosts.http.syntax import split_header_list
 
 _MAX_CODINGS: Final = 16
 # These levels compress 100 KB in at most 2 ms, which limits event loop blocking. Each encoder uses
@@ -90,8 +90,8 @@ _in_use: Final = FairShare()
 
 def new_encoder(coding: bytes, tenant: str = "", app_id: str = "") -> Encoder | None:
     """Return an encoder, or None if too many are in use. `tenant`: see `Exchange.tenant`."""
-    held = _in_use.usage(tenant, app_id) if tenant else 0
-    if not may_have_more(MAX_ENCODERS, _in_use.total, held):
+    in_use = _in_use.usage(tenant, app_id) if tenant else 0
+    if not can_acquire_share(MAX_ENCODERS, _in_use.total, in_use):
         return None
     encoder = ENCODERS[coding]()
     _in_use.add(tenant, app_id)
@@ -106,15 +106,15 @@ def coding_for(accepted: bytes) -> bytes | None:
     Ties are broken by the gateway's preference (RFC 9110 12.5.3).
     """
     weights: dict[bytes, float] = {}
-    for choice in members(accepted.lower(), _MAX_CODINGS):
+    for choice in split_header_list(accepted.lower(), _MAX_CODINGS):
         coding, _, parameter = choice.partition(b";")
         weights[coding.strip(b" \t")] = _weight(parameter.strip(b" \t"))
     any_other = weights.get(b"*", 0.0)
-    best, most = None, max(weights.get(b"identity", 0.0), 0.0)
+    best, best_weight = None, max(weights.get(b"identity", 0.0), 0.0)
     for coding in ENCODERS:
         weight = weights.get(coding, any_other)
-        if weight > most or (weight == most > 0 and best is None):
-            best, most = coding, weight
+        if weight > best_weight or (weight == best_weight > 0 and best is None):
+            best, best_weight = coding, weight
     return best
 
 
@@ -131,7 +131,7 @@ def _weight(parameter: bytes) -> float:
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
-_LEAST_BYTES: Final = 1_000
+_MIN_BODY_BYTES: Final = 1_000
 """Smaller bodies fit in a single packet anyway."""
 _TEXT: Final = re.compile(
     rb"text/(?!event-stream)|.*\+(?:json|xml)\Z|"
@@ -139,7 +139,7 @@ _TEXT: Final = re.compile(
 )
 # Responses with these headers are not compressed: they are already encoded, partial or signed, or
 # they contain a secret that the compressed length could leak (BREACH).
-_EXCLUDING: Final = frozenset(
+_NO_COMPRESS_HEADERS: Final = frozenset(
     (
         b"content-encoding",
         b"content-range",
@@ -156,13 +156,13 @@ _CONDITIONS: Final = (b"if-match:", b"if-none-match:", b"if:")
 """Headers that compare ETags. `If` is WebDAV's. If-Range is absent on purpose: a range of the app's
 bytes cannot complete a compressed copy."""
 _SUFFIX: Final = b"-smartgw-"
-_OUR_ETAG: Final = re.compile(rb'(?:W/)?("[^"]*)' + _SUFFIX + rb'(gzip|br|zstd)"')
+_GATEWAY_ETAG: Final = re.compile(rb'(?:W/)?("[^"]*)' + _SUFFIX + rb'(gzip|br|zstd)"')
 
 
 class CompressPlugin(Plugin):
     """Compresses with zstd, Brotli or gzip, as the client prefers."""
 
-    responds = True
+    handles_responses = True
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         """Change the ETags of compressed responses back to the app's own."""
@@ -174,17 +174,17 @@ class CompressPlugin(Plugin):
         lines = [_with_app_etags(line, coding) for line in old.lines]
         if routed.received is None:
             routed.received = old
-        exchange.request = old.again(old.method, old.target, old.authority, lines)
+        exchange.request = old.copy(old.method, old.target, old.authority, lines)
         return None
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
-    ) -> Ask | None:
+    ) -> PluginOperation | None:
         if response.status == 304:
             _revalidate((routed.received or exchange.request).lines, response)
         if response.body is not None or response.status in (204, 206, 304) or response.status < 200:
             return None
-        if response.encoder is not None or not _may_change(response):
+        if response.encoder is not None or not _is_compressible(response):
             return None
         coding = _coding(exchange.request.lines)
         response.lines = _with_vary(response.lines)
@@ -195,27 +195,27 @@ class CompressPlugin(Plugin):
             if response.encoder is None:
                 return None
             response.length = CHUNKED
-        kept = [line for line in response.lines if not line.lower().startswith(_LENGTHS)]
-        lines = [_with_our_etag(line, coding) for line in kept]
+        remaining = [line for line in response.lines if not line.lower().startswith(_LENGTHS)]
+        lines = [_with_gateway_etag(line, coding) for line in remaining]
         response.lines = [*lines, b"Content-Encoding: " + coding]
         return None
 
 
-def _may_change(response: PluginResponse) -> bool:
+def _is_compressible(response: PluginResponse) -> bool:
     """Return whether a response is text that is large enough and safe to compress."""
-    fields: dict[bytes, bytes] = {}
+    headers: dict[bytes, bytes] = {}
     for line in response.lines:
         name, _, value = line.partition(b":")
         name = name.lower()
-        fields[name] = fields[name] + b"," + value if name in fields else value
-    if int(fields.get(b"content-length", _LEAST_BYTES)) < _LEAST_BYTES:
+        headers[name] = headers[name] + b"," + value if name in headers else value
+    if int(headers.get(b"content-length", _MIN_BODY_BYTES)) < _MIN_BODY_BYTES:
         return False
     if (
-        not _EXCLUDING.isdisjoint(fields)
-        or b"no-transform" in fields.get(b"cache-control", b"").lower()
+        not _NO_COMPRESS_HEADERS.isdisjoint(headers)
+        or b"no-transform" in headers.get(b"cache-control", b"").lower()
     ):
         return False
-    media_type = fields.get(b"content-type", b"").partition(b";")[0].strip(b" \t").lower()
+    media_type = headers.get(b"content-type", b"").partition(b";")[0].strip(b" \t").lower()
     return _TEXT.match(media_type) is not None
 
 
@@ -233,7 +233,7 @@ def _coding(request_lines: list[bytes]) -> bytes | None:
     return None if accepted is None else coding_for(accepted)
 
 
-def _with_our_etag(line: bytes, coding: bytes) -> bytes:
+def _with_gateway_etag(line: bytes, coding: bytes) -> bytes:
     """Return a strong ETag as a weak one, because the bytes differ now (RFC 9110 8.8.1).
 
     The suffix tells it apart from the app's own weak ETags, which must come back unchanged.
@@ -247,24 +247,24 @@ def _with_our_etag(line: bytes, coding: bytes) -> bytes:
 
 
 def _with_app_etags(line: bytes, cached_coding: bytes | None) -> bytes:
-    """Undo `_with_our_etag` in a conditional header.
+    """Undo `_with_gateway_etag` in a conditional header.
 
     If-None-Match is changed only for `cached_coding`, unless that is None.
     """
     lower = line.lower()
     if not lower.startswith(_CONDITIONS):
         return line
-    only = cached_coding if lower.startswith(b"if-none-match:") else None
-    return _OUR_ETAG.sub(lambda tag: tag[1] + b'"' if only in (None, tag[2]) else tag[0], line)
+    required_coding = cached_coding if lower.startswith(b"if-none-match:") else None
+    return _GATEWAY_ETAG.sub(lambda tag: tag[1] + b'"' if required_coding in (None, tag[2]) else tag[0], line)
 
 
 def _revalidate(request_lines: list[bytes], response: PluginResponse) -> None:
     """Confirm the ETag that the client has, so that its cache finds its copy."""
-    known = first_value(request_lines, b"if-none-match")
+    if_none_match = first_value(request_lines, b"if-none-match")
     coding = _coding(request_lines)
-    if known is None or coding is None:
+    if if_none_match is None or coding is None:
         return
-    lines = [_with_our_etag(line, coding) for line in response.lines]
+    lines = [_with_gateway_etag(line, coding) for line in response.lines]
     etag = first_value(lines, b"etag")
-    if etag is not None and etag.removeprefix(b"W/") in known:
+    if etag is not None and etag.removeprefix(b"W/") in if_none_match:
         response.lines = lines

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings, PluginRefusal
 from smartgw.routing.rules.routed import Routed
 
 if TYPE_CHECKING:
@@ -13,7 +13,7 @@ NAME: Final = "require_caller"
 _MAX_NAMES: Final = 1_000
 
 
-class ConsumersPlugin(Plugin):
+class RequireCallerPlugin(Plugin):
     """Admits only authenticated consumers, optionally limited to certain IDs or groups.
 
     `proxy/auth/filter.py` identifies the caller before the first plugin runs. An API key is
@@ -23,12 +23,12 @@ class ConsumersPlugin(Plugin):
 
     guard = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._any = settings.flag("any")
         self._ids = frozenset(text for _, text in settings.texts("ids", _MAX_NAMES))
         self._groups = frozenset(text for _, text in settings.texts("groups", _MAX_NAMES))
-        if not (self._any or self._ids or self._groups or settings.faults):
+        if not (self._any or self._ids or self._groups or settings.errors):
             settings.refuse(
                 "", 'must specify the allowed callers: set {"any": true}, ids or groups'
             )
@@ -36,7 +36,7 @@ class ConsumersPlugin(Plugin):
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         consumer = exchange.consumer
         if consumer is None:
-            return None if exchange.inside else PluginRefusal(Reason.UNAUTHORIZED)
+            return None if exchange.private else PluginRefusal(Reason.UNAUTHORIZED)
         if self._any or consumer.text in self._ids or consumer.groups & self._groups:
             return None
         return PluginRefusal(Reason.NOT_ALLOWED, "this caller is not allowed to access this route")

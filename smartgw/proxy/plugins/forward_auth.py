@@ -9,26 +9,26 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.errors import Reason
-from smartgw.base.header_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
+from smartgw.base.header_names import LINE_NAMES, is_managed_request_header, is_managed_response_header, without_names
 from smartgw.proxy.plugins.header_syntax import read_names
-from smartgw.proxy.plugins.headers import FieldChanges, change_request
-from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.proxy.plugins.headers import HeaderChanges, change_request
+from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings, PluginRefusal
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.paths import may_have_dots
 from smartgw.routing.rules.routed import PluginAnswer, Routed
 from smartgw.transport.headers import PROXY_CREDENTIAL, VIA
-from smartgw_hosts.http.syntax import name_as_read
+from smartgw_hosts.http.syntax import normalize_header_name
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
-_MAX_FIELDS: Final = 50
+_MAX_HEADERS: Final = 50
 _MAX_URL: Final = 2_048
 _URL: Final = re.compile(
     r"(https?)://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]{0,4}))?(/[!-\"$-~]*)?\Z"
 )
-_NAME: Final = b"smartgw-login"
+_VIA_NAME: Final = b"smartgw-login"
 """The name in the Via header of auth requests, used to detect loops."""
 # Body headers (the body is not sent) and headers that the gateway sets itself. Authelia prefers
 # X-Original-*, which a trusted proxy might pass through from a client.
@@ -50,7 +50,7 @@ _RENEWALS: Final = (b"set-cookie", b"proxy-authentication-info")
 
 
 @dataclass(frozen=True)
-class AskService(Ask):
+class AuthRequest(PluginOperation):
     """Sends a GET request to a login service.
 
     The result is a `PluginAnswer` with all header lines, or a `ServiceFailure`. `networks` limits
@@ -78,68 +78,68 @@ class ForwardAuthPlugin(Plugin):
 
     guard = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
-        found = _URL.match(settings.text("url", _MAX_URL))
-        if found is None or int(found[3] or 0) > 65_535:
+        match = _URL.match(settings.text("url", _MAX_URL))
+        if match is None or int(match[3] or 0) > 65_535:
             settings.refuse(
                 "url", "must be an http or https URL, such as http://login:9091/api/verify"
             )
             scheme, host, port, path = "http", "", None, None
         else:
-            scheme, host, port, path = found.groups()
+            scheme, host, port, path = match.groups()
         default = 443 if scheme == "https" else 80
         self._url = UpstreamUrl(
             scheme == "https", host.strip("[]").lower(), int(port or default), path or "/"
         )
-        entries = settings.texts("copy_headers", _MAX_FIELDS)
-        self._fields = read_names(settings, entries, ours_in_requests)
+        entries = settings.texts("copy_headers", _MAX_HEADERS)
+        self._copy_headers = read_names(settings, entries, is_managed_request_header)
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         request = exchange.request
-        if _NAME in request.noted.get(VIA, b""):
+        if _VIA_NAME in request.captured.get(VIA, b""):
             return PluginRefusal(Reason.LOOP_DETECTED)
         # The service might authorize `/public/../admin` by its prefix. Routes already reject such
         # paths (15.7).
         if routed.found is None and may_have_dots(request.target.partition(b"?")[0]):
             return PluginRefusal(Reason.AMBIGUOUS_PATH)
         lines = request.lines
-        if self.of_platform and routed.withheld is not None:
+        if self.is_platform and routed.withheld is not None:
             names = frozenset(LINE_NAMES[line] for line in routed.withheld)
             lines = without_names(lines, (names,)) + routed.withheld
         lines = without_names(lines, (_NOT_SENT,))
         lines += [line for line in exchange.forwarding if not line.startswith(b"Via:")]
-        if PROXY_CREDENTIAL in request.noted:
-            lines.append(b"Proxy-Authorization: " + request.noted[PROXY_CREDENTIAL])
-        lines.append(b"Via: 1.1 " + _NAME)
+        if PROXY_CREDENTIAL in request.captured:
+            lines.append(b"Proxy-Authorization: " + request.captured[PROXY_CREDENTIAL])
+        lines.append(b"Via: 1.1 " + _VIA_NAME)
         lines.append(b"X-Forwarded-Method: " + request.method)
         lines.append(b"X-Forwarded-Uri: " + request.target)
         assert exchange.vhost is not None
-        networks = None if self.of_platform else exchange.vhost.policy.networks
-        tenant = "" if self.of_platform else exchange.vhost.tenant
-        return AskService(self._url, tuple(lines), networks, tenant)
+        networks = None if self.is_platform else exchange.vhost.policy.networks
+        tenant = "" if self.is_platform else exchange.vhost.tenant
+        return AuthRequest(self._url, tuple(lines), networks, tenant)
 
-    def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if isinstance(result, ServiceFailure):
             return PluginRefusal(Reason.AUTH_UNAVAILABLE, f"the login service {result.cause}")
         assert isinstance(result, PluginAnswer)
-        named = [(name_as_read(line[: line.index(b":")]), line) for line in result.lines]
+        named_lines = [(normalize_header_name(line[: line.index(b":")]), line) for line in result.lines]
         if not 200 <= result.status < 300:
             routed.login_failed = result.status >= 500
             lines = [
                 line
-                for name, line in named
-                if name in _PROXY_CHALLENGES or (name != b"date" and not ours_in_responses(name))
+                for name, line in named_lines
+                if name in _PROXY_CHALLENGES or (name != b"date" and not is_managed_response_header(name))
             ]
             return PluginAnswer(result.status, tuple(lines), result.body)
-        if self._fields:
-            told = [line for name, line in named if name in self._fields]
-            change_request(exchange, routed, FieldChanges(self._fields, [], told))
+        if self._copy_headers:
+            copied = [line for name, line in named_lines if name in self._copy_headers]
+            change_request(exchange, routed, HeaderChanges(self._copy_headers, [], copied))
         # Pass on the headers that a service uses to renew its session.
-        routed.added += [line for name, line in named if name in _RENEWALS]
+        routed.added += [line for name, line in named_lines if name in _RENEWALS]
         request = exchange.request
-        if self.of_platform and PROXY_CREDENTIAL in request.noted:
+        if self.is_platform and PROXY_CREDENTIAL in request.captured:
             # The credential was for the platform, so a tenant's login service must not see it.
-            request.noted = request.noted.copy()
-            del request.noted[PROXY_CREDENTIAL]
+            request.captured = request.captured.copy()
+            del request.captured[PROXY_CREDENTIAL]
         return None

@@ -5,11 +5,11 @@ from collections.abc import Callable, Container, Iterable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
-from smartgw.proxy.plugins.plugin import PluginForm
+from smartgw.proxy.plugins.plugin import PluginSettings
 from smartgw.proxy.plugins.rewrite import PLACEHOLDERS, placeholder_value
-from smartgw.routing.rules.form import shown
+from smartgw.routing.rules.form import format_value
 from smartgw.routing.rules.routed import Routed
-from smartgw_hosts.http.syntax import is_token, name_as_read
+from smartgw_hosts.http.syntax import is_token, normalize_header_name
 
 IsReserved = Callable[[bytes], bool]
 """Returns whether the gateway manages the header with this name."""
@@ -58,21 +58,21 @@ class _NamesWithPatterns:
         return name.startswith(self._prefixes) and not self._is_reserved(name)
 
 
-def read_name(settings: PluginForm, pointer: str, name: str, is_reserved: IsReserved) -> bytes:
+def read_name(settings: PluginSettings, pointer: str, name: str, is_reserved: IsReserved) -> bytes:
     """Return a header name in normalized form. Errors are recorded in `settings`."""
     encoded = name.encode(errors="replace")
-    normalized = name_as_read(encoded)
+    normalized = normalize_header_name(encoded)
     if not is_token(encoded):
-        settings.fault(pointer, f"{shown(name)} is not a valid header name")
+        settings.add_error(pointer, f"{format_value(name)} is not a valid header name")
     elif is_reserved(encoded):
         is_cors = normalized.startswith(b"access-control-")
         fix = _CORS_ALTERNATIVE if is_cors else _ALTERNATIVES.get(normalized, "remove this entry")
-        settings.fault(pointer, f"{shown(name)} is managed by the gateway; {fix}")
+        settings.add_error(pointer, f"{format_value(name)} is managed by the gateway; {fix}")
     elif settings.strict and _FOREIGN.search(name):
-        settings.fault(
+        settings.add_error(
             pointer,
             (
-                f"{shown(name)} appears to be an unsupported pattern; write a full header name, "
+                f"{format_value(name)} appears to be an unsupported pattern; write a full header name, "
                 'or in `remove` and `copy_headers` a prefix followed by *, such as "X-User-*"'
             ),
         )
@@ -80,7 +80,7 @@ def read_name(settings: PluginForm, pointer: str, name: str, is_reserved: IsRese
 
 
 def read_names(
-    settings: PluginForm,
+    settings: PluginSettings,
     entries: Iterable[tuple[str, str]],
     is_reserved: IsReserved,
     extra: Iterable[bytes] = (),
@@ -101,7 +101,7 @@ def read_names(
     for pointer, text in entries:
         encoded = text.encode(errors="replace")
         if _PATTERN.fullmatch(text) and is_token(encoded) and not is_reserved(encoded):
-            prefixes.append(name_as_read(encoded[:-1]))
+            prefixes.append(normalize_header_name(encoded[:-1]))
         else:
             names.add(read_name(settings, pointer, text, is_reserved))
     if prefixes:
@@ -149,7 +149,7 @@ class HeaderTemplate:
     """
 
     def __init__(
-        self, settings: PluginForm, pointer: str, name: bytes, text: str, secret: str = ""
+        self, settings: PluginSettings, pointer: str, name: bytes, text: str, secret: str = ""
     ) -> None:
         """Parse a value. Errors are recorded in `settings`.
 
@@ -164,10 +164,10 @@ class HeaderTemplate:
         self._variables = settings.variables
         self._pieces: list[bytes | str] = []
         end = 0
-        for found in _SYNTAX.finditer(text):
-            self._pieces.append(text[end : found.start()].encode())
-            self._pieces.append(_read_piece(settings, pointer, found[0]))
-            end = found.end()
+        for match in _SYNTAX.finditer(text):
+            self._pieces.append(text[end : match.start()].encode())
+            self._pieces.append(_read_piece(settings, pointer, match[0]))
+            end = match.end()
         self._pieces.append((text[end:] + secret).encode())
         self._literal = b"".join(piece for piece in self._pieces if isinstance(piece, bytes))
         self.placeholders = sum(isinstance(piece, str) for piece in self._pieces)
@@ -190,8 +190,8 @@ class HeaderTemplate:
             for piece in self._pieces
         ]
         value = b"".join(parts).strip(b" \t")
-        if self._network_path is not None and (found := self._network_path.match(value)):
-            value = found[1] + b"/" + value[found.end() :]
+        if self._network_path is not None and (match := self._network_path.match(value)):
+            value = match[1] + b"/" + value[match.end() :]
         return b"%b: %b" % (self._name, value) if value else None
 
     def _value(self, name: str, exchange: "Exchange", routed: Routed) -> bytes:
@@ -226,7 +226,7 @@ def _encoding_table(unsafe: re.Pattern[bytes]) -> list[str]:
     return [f"%{byte:02X}" if unsafe.match(bytes((byte,))) else chr(byte) for byte in range(256)]
 
 
-def _read_piece(settings: PluginForm, pointer: str, text: str) -> bytes | str:
+def _read_piece(settings: PluginSettings, pointer: str, text: str) -> bytes | str:
     """Return the name of a placeholder, or literal text as bytes."""
     if text.startswith("\\"):
         return text[1:].encode()
@@ -235,12 +235,12 @@ def _read_piece(settings: PluginForm, pointer: str, text: str) -> bytes | str:
         return name
     if settings.strict and name in PLACEHOLDERS:
         message = f"{text} is both a placeholder and a path variable; rename the path variable"
-        settings.fault(pointer, message)
+        settings.add_error(pointer, message)
     elif settings.strict:
-        known = ", ".join(f"{{{each}}}" for each in sorted(PLACEHOLDERS | settings.variables))
-        settings.fault(
+        known = ", ".join(f"{{{placeholder}}}" for placeholder in sorted(PLACEHOLDERS | settings.variables))
+        settings.add_error(
             pointer,
-            f"{shown(text)} is not a supported placeholder; use one of {known}, or put a "
+            f"{format_value(text)} is not a supported placeholder; use one of {known}, or put a "
             "backslash before it to send it literally",
         )
     return text.encode()

@@ -3,18 +3,18 @@
 from collections.abc import Container
 from typing import TYPE_CHECKING, Final
 
-from smartgw.base.header_names import LINE_NAMES, ours_in_requests, ours_in_responses, without_names
-from smartgw.base.secrets import secret_in
+from smartgw.base.header_names import LINE_NAMES, is_managed_request_header, is_managed_response_header, without_names
+from smartgw.base.secrets import split_secret_reference
 from smartgw.proxy.plugins.header_syntax import HeaderTemplate, IsReserved, read_name, read_names
-from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm
-from smartgw.routing.rules.form import RulesForm, shown
+from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings
+from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import PluginResponse, Routed
-from smartgw_hosts.http.syntax import LINE_BYTES, name_as_read
+from smartgw_hosts.http.syntax import LINE_BYTES, normalize_header_name
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
-_MAX_FIELDS = 100
+_MAX_HEADERS = 100
 _MAX_VALUE = 8_192
 _MAX_PLACEHOLDERS: Final = 32
 """Maximum per request or response section, because each may expand to a full URI."""
@@ -33,7 +33,7 @@ _PUBLIC_CORS: Final = frozenset(
 _STATUS_CLASSES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx")
 
 
-class FieldChanges:
+class HeaderChanges:
     """Header edits, applied in this order: remove, set, default, add.
 
     Names are normalized the way apps read them, so `X_User` cannot bypass a removal of `X-User`.
@@ -69,34 +69,34 @@ class _HeaderRules:
         is_empty: The section changes nothing.
     """
 
-    def __init__(self, settings: PluginForm, form: RulesForm, is_request: bool) -> None:
+    def __init__(self, settings: PluginSettings, reader: FieldReader, is_request: bool) -> None:
         self._is_request = is_request
-        is_reserved: IsReserved = ours_in_requests if is_request else ours_in_responses
-        removed = form.texts("remove", _MAX_FIELDS)
-        to_set = form.form("set")
+        is_reserved: IsReserved = is_managed_request_header if is_request else is_managed_response_header
+        removed = reader.texts("remove", _MAX_HEADERS)
+        to_set = reader.form("set")
         self.public_cors: bool = not is_request and _allows_every_origin(to_set)
         setting = self._read(
             settings, to_set, _reserved_with_public_cors if self.public_cors else is_reserved
         )
-        self._added = setting + self._read(settings, form.form("add"), is_reserved)
-        self._defaults = self._read(settings, form.form("default"), is_reserved)
+        self._added = setting + self._read(settings, reader.form("add"), is_reserved)
+        self._defaults = self._read(settings, reader.form("default"), is_reserved)
         replaced = [name for name, _ in setting]
         if self.public_cors:
             replaced.append(_ALLOW_CREDENTIALS)
         self._dropped = read_names(settings, removed, is_reserved, replaced)
-        form.end()
+        reader.end()
         placeholders = sum([value.placeholders for _, value in self._added + self._defaults])
         if placeholders > _MAX_PLACEHOLDERS and settings.strict:
-            form.refuse("", f"has {placeholders} placeholders; use at most {_MAX_PLACEHOLDERS}")
-        constant = FieldChanges(
+            reader.refuse("", f"has {placeholders} placeholders; use at most {_MAX_PLACEHOLDERS}")
+        constant = HeaderChanges(
             self._dropped,
             [(name, value.constant()) for name, value in self._defaults],
             [value.constant() for _, value in self._added],
         )
         self.is_empty: bool = not constant
-        self._constant: FieldChanges | None = None if placeholders else constant
+        self._constant: HeaderChanges | None = None if placeholders else constant
 
-    def changes(self, exchange: "Exchange", routed: Routed, lines: list[bytes]) -> FieldChanges:
+    def changes(self, exchange: "Exchange", routed: Routed, lines: list[bytes]) -> HeaderChanges:
         """Return the changes to these header lines, with the placeholders expanded."""
         if self._constant is not None:
             return self._constant
@@ -107,74 +107,74 @@ class _HeaderRules:
             needed = [(name, template) for name, template in needed if name not in present]
         defaults = _expanded(needed, exchange, routed)
         added = [line for _, line in _expanded(self._added, exchange, routed)]
-        return FieldChanges(self._dropped, defaults, added)
+        return HeaderChanges(self._dropped, defaults, added)
 
     def _read(
-        self, settings: PluginForm, form: RulesForm, is_reserved: IsReserved
+        self, settings: PluginSettings, reader: FieldReader, is_reserved: IsReserved
     ) -> list[tuple[bytes, HeaderTemplate]]:
         """Return the normalized name and the template of each header in a table."""
-        found: list[tuple[bytes, HeaderTemplate]] = []
-        for name in form:
-            pointer = form.pointer_of(name)
-            text = form.text(name, _MAX_VALUE)
+        headers: list[tuple[bytes, HeaderTemplate]] = []
+        for name in reader:
+            pointer = reader.pointer_of(name)
+            text = reader.text(name, _MAX_VALUE)
             secret = ""
             if self._is_request:
-                revealed = settings.revealed(text)
-                text = secret_in(text)[0]
+                revealed = settings.resolve_secret(text)
+                text = split_secret_reference(text)[0]
                 secret = revealed[len(text) :]
             if (text + secret).encode().translate(None, LINE_BYTES):
-                form.refuse(name, "has a control character in its value; leave it out")
+                reader.refuse(name, "has a control character in its value; leave it out")
             normalized = read_name(settings, pointer, name, is_reserved)
             value = HeaderTemplate(settings, pointer, name.encode(errors="replace"), text, secret)
-            found.append((normalized, value))
-        return found
+            headers.append((normalized, value))
+        return headers
 
 
 def _expanded(
     templates: list[tuple[bytes, HeaderTemplate]], exchange: "Exchange", routed: Routed
 ) -> list[tuple[bytes, bytes]]:
-    found: list[tuple[bytes, bytes]] = []
+    headers: list[tuple[bytes, bytes]] = []
     for name, template in templates:
         line = template.expand(exchange, routed)
         if line is not None:
-            found.append((name, line))
-    return found
+            headers.append((name, line))
+    return headers
 
 
-def _allows_every_origin(form: RulesForm) -> bool:
-    names = [name for name in form if name_as_read(name.encode(errors="replace")) == _ALLOW_ORIGIN]
-    return len(names) == 1 and form.value(names[0]) == "*"
+def _allows_every_origin(reader: FieldReader) -> bool:
+    names = [name for name in reader if normalize_header_name(name.encode(errors="replace")) == _ALLOW_ORIGIN]
+    return len(names) == 1 and reader.value(names[0]) == "*"
 
 
 def _reserved_with_public_cors(name: bytes) -> bool:
-    return name.lower() not in _PUBLIC_CORS and ours_in_responses(name)
+    return name.lower() not in _PUBLIC_CORS and is_managed_response_header(name)
 
 
-def _read_statuses(form: RulesForm) -> frozenset[int]:
+def _read_statuses(reader: FieldReader) -> frozenset[int]:
     """Return the status codes that `status` lists, or an empty set if there is no condition."""
     statuses: set[int] = set()
-    for pointer, entry in form.entries("status", _MAX_FIELDS):
+    for pointer, entry in reader.entries("status", _MAX_HEADERS):
         if isinstance(entry, int) and 100 <= entry <= 599:
             statuses.add(entry)
         elif isinstance(entry, str) and entry in _STATUS_CLASSES:
             first = int(entry[0]) * 100
             statuses.update(range(first, first + 100))
         else:
-            form.fault(pointer, f'{shown(entry)} is not a status; write a code (200) or "2xx"')
+            reader.add_error(pointer, f'{format_value(entry)} is not a status; write a code (200) or "2xx"')
     return frozenset(statuses)
 
 
 class HeadersPlugin(Plugin):
     """Modifies the headers sent to the app and to the client."""
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._request = _HeaderRules(settings, settings.form("request"), is_request=True)
         response = settings.form("response")
         self._statuses = _read_statuses(response)
         self._response = _HeaderRules(settings, response, is_request=False)
-        self.responds = not self._response.is_empty
-        if self._statuses and not self.responds:
+        self.handles_responses = not self._response.is_empty
+        if self._statuses and not self.handles_responses:
             response.refuse("status", "has no effect; it only limits the changes in `response`")
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
@@ -185,7 +185,7 @@ class HeadersPlugin(Plugin):
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
-    ) -> Ask | None:
+    ) -> PluginOperation | None:
         applies = not self._statuses or response.status in self._statuses
         if applies:
             changes = self._response.changes(exchange, routed, response.lines)
@@ -195,14 +195,14 @@ class HeadersPlugin(Plugin):
         return None
 
 
-def change_response(routed: Routed, response: PluginResponse, changes: FieldChanges) -> None:
+def change_response(routed: Routed, response: PluginResponse, changes: HeaderChanges) -> None:
     """Apply changes to the headers of a response, and their removals to its trailers."""
     response.lines = changes.apply(response.lines)
     if changes.dropped:
         routed.guarded_in_response = (*routed.guarded_in_response, changes.dropped)
 
 
-def change_request(exchange: "Exchange", routed: Routed, changes: FieldChanges) -> None:
+def change_request(exchange: "Exchange", routed: Routed, changes: HeaderChanges) -> None:
     """Apply changes to the headers of a request, and their removals to its trailers.
 
     The log keeps the headers that the client sent.
@@ -214,4 +214,4 @@ def change_request(exchange: "Exchange", routed: Routed, changes: FieldChanges) 
     old = exchange.request
     if routed.received is None:
         routed.received = old
-    exchange.request = old.again(old.method, old.target, old.authority, changes.apply(old.lines))
+    exchange.request = old.copy(old.method, old.target, old.authority, changes.apply(old.lines))

@@ -7,23 +7,23 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.clock import SECOND
-from smartgw.base.errors import Reason, counted
-from smartgw.proxy.limits.shared_counters import BROKEN, SharedCounters
+from smartgw.base.errors import Reason, pluralize
+from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SharedCounters
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
-from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings, PluginRefusal
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.limit_headers import LimitFields, LimitPolicy
+from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
-_MOST: Final = 1_000_000
-_LONGEST: Final = 3_600
+_MAX_REQUESTS: Final = 1_000_000
+_MAX_WINDOW_SECONDS: Final = 3_600
 
 
-class Charge(Ask):
+class Charge(PluginOperation):
     """Charges a request to its caller's window.
 
     The result is the seconds until the next request is allowed, or 0 if this request is allowed.
@@ -39,7 +39,7 @@ class Charge(Ask):
         self.span = span
 
 
-class LimitPlugin(Plugin):
+class RateLimitPlugin(Plugin):
     """Allows each caller up to `requests` requests in any `window` seconds.
 
     Routes of an app with identical entries share a counter, so callers cannot bypass the limit by
@@ -48,10 +48,10 @@ class LimitPlugin(Plugin):
 
     guard = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
-        requests = settings.number("requests", 1, _MOST)
-        seconds = settings.number("window", 1, _LONGEST)
+        requests = settings.number("requests", 1, _MAX_REQUESTS)
+        seconds = settings.number("window", 1, _MAX_WINDOW_SECONDS)
         key = hashlib.sha256(settings.entry.encode()).hexdigest()[:16]
         self._seconds = seconds
         self._charge = Charge(key, requests, Span.of(seconds))
@@ -59,15 +59,15 @@ class LimitPlugin(Plugin):
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         return self._charge
 
-    def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if result == 0:
             return None
         assert isinstance(result, int)
-        most, seconds = self._charge.requests, self._seconds
-        exchange.wait = result
-        exchange.limits = LimitFields(LimitPolicy("route", most, seconds), most, result)
+        limit, seconds = self._charge.requests, self._seconds
+        exchange.retry_after = result
+        exchange.limits = LimitHeaders(LimitPolicy("route", limit, seconds), limit, result)
         detail = (
-            f"the rate limit for this route is {counted(most, 'request')} in {seconds} s; retry "
+            f"the rate limit for this route is {pluralize(limit, 'request')} in {seconds} s; retry "
             f"in {result} s"
         )
         return PluginRefusal(Reason.RATE_LIMITED, detail)
@@ -75,8 +75,8 @@ class LimitPlugin(Plugin):
 
 _MAX_WINDOWS: Final = 200_000
 """Maximum windows per tenant, across all window lengths."""
-_TIDY_SECONDS: Final = 1.0
-Then = Callable[[Exchange, object], None]
+_CLEANUP_INTERVAL_SECONDS: Final = 1.0
+ResultCallback = Callable[[Exchange, object], None]
 
 
 class PluginLimits:
@@ -93,11 +93,11 @@ class PluginLimits:
         if self._timer is not None:
             self._timer.cancel()
 
-    def charge(self, exchange: Exchange, charge: Charge, then: Then) -> object:
+    def charge(self, exchange: Exchange, charge: Charge, callback: ResultCallback) -> object:
         """Return the result of a charge, or None if `callback` will get it later."""
         assert exchange.vhost is not None
         span = charge.span
-        key = "rule", exchange.vhost.app_id, charge.key, exchange.caller_word
+        key = "rule", exchange.vhost.app_id, charge.key, exchange.caller_key
         now = _now()
         table = self._table(exchange, charge)
         store = self._store()
@@ -111,34 +111,34 @@ class PluginLimits:
                 if wait:
                     return -(-wait // SECOND)
             check = f"{store.prefix}{' '.join(key)}", charge.requests, span.length, 1, 0
-            if store.ask((check,), self._told, (exchange, charge, key, then), exchange.tenant):
+            if store.submit((check,), self._on_reply, (exchange, charge, key, callback), exchange.tenant):
                 return None
         return -(-table.find(key, now).charge(now, 1, charge.requests, span) // SECOND)
 
-    def _told(
+    def _on_reply(
         self,
-        asked: tuple[Exchange, Charge, tuple[str, ...], Then],
+        pending: tuple[Exchange, Charge, tuple[str, ...], ResultCallback],
         wait: int,
         results: Sequence[int],
     ) -> None:
         """Handle a Redis reply or failure."""
-        exchange, charge, key, then = asked
-        if wait == 0 or wait == BROKEN:
+        exchange, charge, key, callback = pending
+        if wait == 0 or wait == CHECK_FAILED:
             now = _now()
             window = self._table(exchange, charge).find(key, now)
             local_wait = window.charge(now, 1, charge.requests, charge.span)
-            wait = local_wait if wait == BROKEN else 0
-        then(exchange, -(-wait // SECOND))
+            wait = local_wait if wait == CHECK_FAILED else 0
+        callback(exchange, -(-wait // SECOND))
 
     def _table(self, exchange: Exchange, charge: Charge) -> Table:
         assert exchange.vhost is not None
         if self._timer is None:
-            self._tidy()
+            self._clean_up()
         return self._tables.table(exchange.vhost.tenant, charge.span)
 
-    def _tidy(self) -> None:
-        self._tables.tidy(_now())
-        self._timer = asyncio.get_running_loop().call_later(_TIDY_SECONDS, self._tidy)
+    def _clean_up(self) -> None:
+        self._tables.evict_idle(_now())
+        self._timer = asyncio.get_running_loop().call_later(_CLEANUP_INTERVAL_SECONDS, self._clean_up)
 
 
 def _now() -> int:

@@ -11,31 +11,31 @@ from typing import Any, Final
 import aiohttp
 
 from smartgw.base.fair_share import FairShare
-from smartgw.base.http_client import GivenAddresses
-from smartgw.proxy.plugins.forward_auth import AskService, ServiceFailure
+from smartgw.base.http_client import DelegatingResolver
+from smartgw.proxy.plugins.forward_auth import AuthRequest, ServiceFailure
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.routed import PluginAnswer
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.dialer import Dialer, url_owner
 from smartgw_hosts.http.connection_auth import authenticates_connection
-from smartgw_hosts.http.syntax import LINE_BYTES, Bounds
+from smartgw_hosts.http.syntax import LINE_BYTES, HeadLimits
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
-_SECONDS: Final = 5.0
+_TIMEOUT_SECONDS: Final = 5.0
 _STATUSES: Final = range(200, 600)
 _MAX_BODY: Final = 1 << 20
-_MAX_ASKED: Final = 2_000
+_MAX_IN_FLIGHT: Final = 2_000
 """Maximum auth requests in flight across all apps."""
 _MAX_SERVICES: Final = 64
 """Maximum idle services whose connections are kept open."""
 _MAX_CONNECTIONS: Final = 50
 """Maximum connections per tenant and service."""
-Then = Callable[[Exchange, object], None]
+ResultCallback = Callable[[Exchange, object], None]
 _Service = tuple[bool, str, int, Networks | None, str, bool]
 """`(tls, host, port, allowed networks, tenant, single-use connections)`."""
-_DEFAULT_BOUNDS: Final = Bounds()
-_LOG_SECONDS: Final = 10.0
-_log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
+_DEFAULT_BOUNDS: Final = HeadLimits()
+_LOG_INTERVAL_SECONDS: Final = 10.0
+_log = RateLimitedLogger(_LOG_INTERVAL_SECONDS, logging.getLogger(__name__))
 
 
 class _ForbiddenAddress(OSError):
@@ -48,13 +48,13 @@ class LoginServices:
     def __init__(self, dialer: Dialer) -> None:
         """`dialer` decides which addresses may be connected to."""
         self._dialer = dialer
-        self._asked = FairShare()
+        self._in_flight = FairShare()
         self._tasks: set[asyncio.Task[None]] = set()
         self._sessions: dict[_Service, aiohttp.ClientSession] = {}
         self._busy: Counter[_Service] = Counter()
 
-    def ask(
-        self, exchange: Exchange, asked: AskService, then: Then, bounds: Bounds = _DEFAULT_BOUNDS
+    def submit(
+        self, exchange: Exchange, auth_request: AuthRequest, callback: ResultCallback, bounds: HeadLimits = _DEFAULT_BOUNDS
     ) -> object:
         """Start an auth request, whose result is passed to `callback`.
 
@@ -63,12 +63,12 @@ class LoginServices:
         """
         assert exchange.vhost is not None
         app = exchange.vhost.app_id
-        if not self._asked.allows(_MAX_ASKED, exchange.tenant, app):
+        if not self._in_flight.allows(_MAX_IN_FLIGHT, exchange.tenant, app):
             failure = ServiceFailure("has too many requests waiting")
-            _report(app, asked, failure)
+            _report(app, auth_request, failure)
             return failure
-        self._asked.add(exchange.tenant, app)
-        self._start(self._run(exchange, asked, then, app, bounds))
+        self._in_flight.add(exchange.tenant, app)
+        self._start(self._run(exchange, auth_request, callback, app, bounds))
         return None
 
     async def stop(self) -> None:
@@ -85,25 +85,25 @@ class LoginServices:
         task.add_done_callback(self._tasks.discard)
 
     async def _run(
-        self, exchange: Exchange, asked: AskService, then: Then, app: str, bounds: Bounds
+        self, exchange: Exchange, auth_request: AuthRequest, callback: ResultCallback, app: str, bounds: HeadLimits
     ) -> None:
-        private = ""
-        service = _service_of(asked)
+        log_detail = ""
+        service = _service_key(auth_request)
         self._busy[service] += 1
         try:
-            async with asyncio.timeout(_SECONDS):
-                result = await self._get(asked, bounds)
+            async with asyncio.timeout(_TIMEOUT_SECONDS):
+                result = await self._get(auth_request, bounds)
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
-            cause, private = _diagnose(error, bounds)
+            cause, log_detail = _diagnose(error, bounds)
             result = ServiceFailure(cause)
             # Break aiohttp's reference cycle, which would keep the client connection alive.
             error.__traceback__ = None
         finally:
-            self._asked.remove(exchange.tenant, app)
+            self._in_flight.remove(exchange.tenant, app)
             self._release(service)
         if isinstance(result, ServiceFailure):
-            _report(app, asked, result, private)
-        then(exchange, result)
+            _report(app, auth_request, result, log_detail)
+        callback(exchange, result)
 
     def _release(self, service: _Service) -> None:
         """Record a finished request, and close the oldest idle session if there are too many."""
@@ -115,17 +115,17 @@ class LoginServices:
             oldest = next(key for key in self._sessions if key not in self._busy)
             self._start(self._sessions.pop(oldest).close())
 
-    async def _get(self, asked: AskService, bounds: Bounds) -> PluginAnswer | ServiceFailure:
-        url = asked.url
+    async def _get(self, auth_request: AuthRequest, bounds: HeadLimits) -> PluginAnswer | ServiceFailure:
+        url = auth_request.url
         if ":" in url.host or url.host.replace(".", "").isdigit():
             # aiohttp skips the resolver for anything resembling an IP address, such as 127.1.
-            self._allowed(asked, (url.host,))
-        sent = asked.lines if asked.networks is None else (*asked.lines, self._dialer.tenant_via)
+            self._allowed(auth_request, (url.host,))
+        request_lines = auth_request.lines if auth_request.networks is None else (*auth_request.lines, self._dialer.tenant_via)
         headers = []
-        for line in sent:
+        for line in request_lines:
             name, _, value = line.partition(b":")
             headers.append((name.decode("ascii"), value.strip(b" \t").decode(errors="replace")))
-        session = self._session(asked)
+        session = self._session(auth_request)
         async with session.get(
             str(url),
             headers=headers,
@@ -146,35 +146,35 @@ class LoginServices:
                 return ServiceFailure("sent an invalid status or header")
             return PluginAnswer(response.status, tuple(lines), bytes(body))
 
-    def _allowed(self, asked: AskService, found: Sequence[str]) -> Sequence[str]:
+    def _allowed(self, auth_request: AuthRequest, addresses: Sequence[str]) -> Sequence[str]:
         """Return the permitted IP addresses. Raises OSError if there are none."""
         dialer = self._dialer
         try:
-            permitted = dialer.allowed(asked.url, found, asked.networks)
+            permitted = dialer.allowed(auth_request.url, addresses, auth_request.networks)
         except ValueError as refusal:
             raise _ForbiddenAddress(str(refusal)) from None
-        allowed = [ip for ip in permitted if not dialer.is_own(ip, asked.url.port)]
+        allowed = [ip for ip in permitted if not dialer.is_own_listener(ip, auth_request.url.port)]
         if not allowed:
             raise _ForbiddenAddress("it is this gateway itself")
         return allowed
 
-    def _session(self, asked: AskService) -> aiohttp.ClientSession:
+    def _session(self, auth_request: AuthRequest) -> aiohttp.ClientSession:
         """Return the session of a service. Each has its own, so that a slow one delays no other."""
-        key = _service_of(asked)
+        key = _service_key(auth_request)
         session = self._sessions.pop(key, None)
         if session is None:
             # The session outlives the request, so it must not keep the request's headers.
-            target = replace(asked, lines=())
+            target = replace(auth_request, lines=())
 
             async def resolve(host: str) -> Sequence[str]:
-                found = await self._dialer.urls.resolve(host, url_owner(target.tenant))
-                return self._allowed(target, found)
+                addresses = await self._dialer.urls.resolve(host, url_owner(target.tenant))
+                return self._allowed(target, addresses)
 
             connector = aiohttp.TCPConnector(
                 limit=_MAX_CONNECTIONS,
-                resolver=GivenAddresses(resolve),
+                resolver=DelegatingResolver(resolve),
                 use_dns_cache=False,
-                force_close=_is_private(asked),
+                force_close=_needs_own_connection(auth_request),
                 ssl=self._dialer.tls_for_urls(None),
             )
             session = aiohttp.ClientSession(
@@ -188,7 +188,7 @@ class LoginServices:
         return session
 
 
-def _diagnose(error: Exception, bounds: Bounds) -> tuple[str, str]:
+def _diagnose(error: Exception, bounds: HeadLimits) -> tuple[str, str]:
     """Return the cause of a failure for clients, and further details for the log.
 
     aiohttp's own messages may quote the URL's query or a header value, so neither text uses them.
@@ -203,7 +203,7 @@ def _diagnose(error: Exception, bounds: Bounds) -> tuple[str, str]:
         # One text for both, so that a tenant cannot find out which internal names exist.
         return "has no address that the gateway may connect to", str(cause)
     if isinstance(cause, TimeoutError):
-        return f"did not respond within {_SECONDS:g} s", ""
+        return f"did not respond within {_TIMEOUT_SECONDS:g} s", ""
     if isinstance(cause, OSError) and cause.errno == errno.ECONNREFUSED:
         return "refused the connection", ""
     if isinstance(error, aiohttp.ClientConnectorError):
@@ -219,18 +219,18 @@ def _diagnose(error: Exception, bounds: Bounds) -> tuple[str, str]:
     return "could not be asked", type(error).__name__
 
 
-def _report(app: str, asked: AskService, failure: ServiceFailure, private: str = "") -> None:
+def _report(app: str, auth_request: AuthRequest, failure: ServiceFailure, log_detail: str = "") -> None:
     """Log a failure. The URL's path and query are left out, because they may contain a secret."""
-    origin = replace(asked.url, path="")
+    origin = replace(auth_request.url, path="")
     text = f"forward_auth of app {app}: the login service {origin} {failure.cause}"
-    _log(logging.WARNING, f"{app} {failure.cause}", f"{text}: {private}" if private else text)
+    _log(logging.WARNING, f"{app} {failure.cause}", f"{text}: {log_detail}" if log_detail else text)
 
 
-def _service_of(asked: AskService) -> _Service:
-    url = asked.url
-    return url.https, url.host, url.port, asked.networks, asked.tenant, _is_private(asked)
+def _service_key(auth_request: AuthRequest) -> _Service:
+    url = auth_request.url
+    return url.https, url.host, url.port, auth_request.networks, auth_request.tenant, _needs_own_connection(auth_request)
 
 
-def _is_private(asked: AskService) -> bool:
+def _needs_own_connection(auth_request: AuthRequest) -> bool:
     """Return whether the request uses connection-based authentication, such as NTLM."""
-    return authenticates_connection(b"\r\n".join((b"", *asked.lines)))
+    return authenticates_connection(b"\r\n".join((b"", *auth_request.lines)))

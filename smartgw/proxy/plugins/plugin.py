@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from smartgw.base.errors import Reason
-from smartgw.base.secrets import Reveal, secret_in
-from smartgw.routing.rules.form import RulesForm
+from smartgw.base.secrets import Reveal, split_secret_reference
+from smartgw.routing.rules.form import FieldReader
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 
@@ -26,15 +26,15 @@ class PluginRefusal:
     lines: tuple[bytes, ...] = ()
 
 
-class Ask:
+class PluginOperation:
     """Base class for I/O operations that the runner performs on a plugin's behalf."""
 
 
-Outcome = PluginAnswer | PluginRefusal | Ask | None
+Outcome = PluginAnswer | PluginRefusal | PluginOperation | None
 """A plugin's decision. None means that the request continues."""
 
 
-class PluginForm(RulesForm):
+class PluginSettings(FieldReader):
     """Reads and validates a plugin's settings.
 
     Attributes:
@@ -50,14 +50,14 @@ class PluginForm(RulesForm):
         self,
         name: str,
         value: object,
-        place: str,
+        pointer: str,
         entry: str,
         variables: frozenset[str],
         reveal: Reveal | None,
         strict: bool = True,
     ) -> None:
         """Without `reveal`, the entry is only validated and secrets are not resolved."""
-        super().__init__(value, place, [])
+        super().__init__(value, pointer, [])
         self.name = name
         self.entry = entry
         self.variables = variables
@@ -65,14 +65,14 @@ class PluginForm(RulesForm):
         self.strict = strict
         self._reveal = reveal
 
-    def revealed(self, text: str) -> str:
+    def resolve_secret(self, text: str) -> str:
         """Resolve the secret reference in a string, if any. Never log or display the result."""
-        before, name = secret_in(text)
+        prefix, name = split_secret_reference(text)
         self.secrets += name is not None
         if name is None or self._reveal is None:
             return text
         try:
-            return before + self._reveal(name)
+            return prefix + self._reveal(name)
         except LookupError as error:
             self.refuse("", str(error))
             return text
@@ -86,10 +86,10 @@ class Plugin(PluginEntry):
         is_platform: whether it is one of the operator's platform-wide plugins.
     """
 
-    responds = False
-    of_platform = False
+    handles_responses = False
+    is_platform = False
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         """Read the settings, recording any errors in `settings`."""
         super().__init__(settings.name, settings.entry)
 
@@ -97,17 +97,17 @@ class Plugin(PluginEntry):
         """Modify, respond to or reject a request."""
         return None
 
-    def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         """Continue `request` with the result of its operation."""
         raise NotImplementedError
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
-    ) -> Ask | None:
+    ) -> PluginOperation | None:
         """Modify a response from a host, a plugin or the gateway."""
         return None
 
-    def responded(
+    def resume_response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse, result: object
     ) -> PluginRefusal | None:
         """Continue `response` with the result of its operation, or reject the response."""

@@ -4,32 +4,32 @@ import json
 from collections.abc import Mapping
 from typing import Final
 
-from smartgw.base.secrets import Reveal, secrets_in
-from smartgw.proxy.plugins.addresses import AddressesPlugin
+from smartgw.base.secrets import Reveal, find_secret_references
+from smartgw.proxy.plugins.addresses import IpFilterPlugin
 from smartgw.proxy.plugins.basic_auth import BasicAuthPlugin
-from smartgw.proxy.plugins.body import BodyPlugin, TimeoutPlugin
+from smartgw.proxy.plugins.body import BodyLimitPlugin, TimeoutPlugin
 from smartgw.proxy.plugins.compress import CompressPlugin
-from smartgw.proxy.plugins.consumers import ConsumersPlugin
+from smartgw.proxy.plugins.consumers import RequireCallerPlugin
 from smartgw.proxy.plugins.forward_auth import ForwardAuthPlugin
 from smartgw.proxy.plugins.headers import HeadersPlugin
-from smartgw.proxy.plugins.limit import LimitPlugin
-from smartgw.proxy.plugins.plugin import Plugin, PluginForm
+from smartgw.proxy.plugins.limit import RateLimitPlugin
+from smartgw.proxy.plugins.plugin import Plugin, PluginSettings
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.proxy.plugins.respond import ErrorPlugin, RespondPlugin
 from smartgw.proxy.plugins.rewrite import RedirectPlugin, RewritePlugin
-from smartgw.routing.rules.document import RulesFault, RulesRefused
-from smartgw.routing.rules.form import shown
+from smartgw.routing.rules.document import RulesViolation, RulesRefused
+from smartgw.routing.rules.form import format_value
 
 PLUGINS: Final[Mapping[str, type[Plugin]]] = {
-    "ip_filter": AddressesPlugin,
+    "ip_filter": IpFilterPlugin,
     "basic_auth": BasicAuthPlugin,
-    "body_limit": BodyPlugin,
+    "body_limit": BodyLimitPlugin,
     "compress": CompressPlugin,
-    "require_caller": ConsumersPlugin,
+    "require_caller": RequireCallerPlugin,
     "error": ErrorPlugin,
     "forward_auth": ForwardAuthPlugin,
     "headers": HeadersPlugin,
-    "rate_limit": LimitPlugin,
+    "rate_limit": RateLimitPlugin,
     "python": PythonPlugin,
     "redirect": RedirectPlugin,
     "respond": RespondPlugin,
@@ -54,26 +54,26 @@ def read_plugin(
         message = (
             'must be one plugin with its settings, such as {"body_limit": {"max_bytes": 1000}}'
         )
-        raise RulesRefused(RulesFault(pointer, message))
+        raise RulesRefused(RulesViolation(pointer, message))
     name, settings = next(iter(value.items()))
     if name not in PLUGINS:
-        message = f"unknown plugin {shown(name)}; the available plugins are {', '.join(PLUGINS)}"
-        raise RulesRefused(RulesFault(pointer, message))
+        message = f"unknown plugin {format_value(name)}; the available plugins are {', '.join(PLUGINS)}"
+        raise RulesRefused(RulesViolation(pointer, message))
     entry = json.dumps(value, sort_keys=True, separators=(",", ":"))
-    form = PluginForm(
+    reader = PluginSettings(
         name,
         value=settings,
-        place=f"{pointer}/{name}",
+        pointer=f"{pointer}/{name}",
         entry=entry,
         variables=variables,
         reveal=reveal,
         strict=strict,
     )
-    plugin = PLUGINS[name](form)
-    form.end()
-    if not form.faults and form.secrets != len(secrets_in(entry.encode())):
-        places = "headers.request, basic_auth.users and python.settings"
-        form.refuse("", f"would expose a secret; secrets are allowed only in {places}")
-    if form.faults:
-        raise RulesRefused(*form.faults)
+    plugin = PLUGINS[name](reader)
+    reader.end()
+    if not reader.errors and reader.secrets != len(find_secret_references(entry.encode())):
+        allowed_fields = "headers.request, basic_auth.users and python.settings"
+        reader.refuse("", f"would expose a secret; secrets are allowed only in {allowed_fields}")
+    if reader.errors:
+        raise RulesRefused(*reader.errors)
     return plugin

@@ -3,7 +3,7 @@
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm
+from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings
 from smartgw.proxy.plugins.rewrite import reject_placeholders
 from smartgw.routing.rules.networks import Networks
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
@@ -22,7 +22,7 @@ class RespondPlugin(Plugin):
 
     guard = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         status = settings.number("status", 200, 599, 503)
         body = settings.text("body", MAX_BODY, _phrase(status)).encode()
@@ -33,11 +33,11 @@ class RespondPlugin(Plugin):
         if wait := settings.number("retry_after", 0, _MAX_WAIT, 0):
             lines.append(b"Retry-After: %d" % wait)
         self._answer = PluginAnswer(status, tuple(lines), body)
-        self._passing = Networks()
-        self._passing.read(settings, "except", allowed=True)
+        self._exempt_networks = Networks()
+        self._exempt_networks.read(settings, "except", allowed=True)
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
-        return None if self._passing.find(exchange.client) else self._answer
+        return None if self._exempt_networks.find(exchange.client) else self._answer
 
 
 def media_type(body: bytes) -> bytes:
@@ -58,9 +58,9 @@ def _phrase(status: int) -> str:
 class ErrorPlugin(Plugin):
     """Replaces the body of gateway errors by status, keeping the status and reason."""
 
-    responds = True
+    handles_responses = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._bodies: dict[int, bytes] = {}
         for status in settings:
@@ -77,7 +77,7 @@ class ErrorPlugin(Plugin):
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
-    ) -> Ask | None:
+    ) -> PluginOperation | None:
         body = self._bodies.get(response.status)
         if body is not None and response.reason is not None:
             response.body = body

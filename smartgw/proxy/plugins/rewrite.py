@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, quote_from_bytes
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginForm, PluginRefusal
-from smartgw.routing.rules.form import TAKEN
-from smartgw.routing.rules.paths import behind, has_dots, may_have_dots, segments_of
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.routing.rules.form import RESERVED_VARIABLES
+from smartgw.routing.rules.paths import path_after, has_dots, may_have_dots, segments_of
 from smartgw.routing.rules.routed import PluginAnswer, Routed
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
-PLACEHOLDERS: Final = TAKEN | {
+PLACEHOLDERS: Final = RESERVED_VARIABLES | {
     "authority",
     "client",
     "method",
@@ -58,17 +58,17 @@ class Template:
         copies_path: whether it contains `{path}` or `{rest}`.
     """
 
-    def __init__(self, settings: PluginForm, *, url: bool) -> None:
+    def __init__(self, settings: PluginSettings, *, url: bool) -> None:
         """If `url` is true, the template may be an absolute URL instead of a path."""
         text = settings.text("to", _MAX_BYTES)
-        found = _URL.fullmatch(text) if url else None
-        origin, path = (found[1], found[2] or "") if found is not None else ("", text)
-        if text and found is None and not _PATH.fullmatch(path):
-            wanted = 'a path, such as "/new{rest}"' + (", or an http or https URL" if url else "")
-            settings.refuse("to", f"must be {wanted}")
+        match_result = _URL.fullmatch(text) if url else None
+        origin, path = (match_result[1], match_result[2] or "") if match_result is not None else ("", text)
+        if text and match_result is None and not _PATH.fullmatch(path):
+            expected = 'a path, such as "/new{rest}"' + (", or an http or https URL" if url else "")
+            settings.refuse("to", f"must be {expected}")
         elif re.search(r"[\0-\x20\x7f\\{}]", _PIECE.sub("", text)):
-            wrong = "a space, a backslash, a single brace or a control character"
-            settings.refuse("to", f"contains {wrong}; percent-encode it as %XX")
+            invalid_characters = "a space, a backslash, a single brace or a control character"
+            settings.refuse("to", f"contains {invalid_characters}; percent-encode it as %XX")
         elif text.count("{") > _MAX_PIECES:
             settings.refuse("to", f"has too many placeholders; use at most {_MAX_PIECES}")
         elif settings.strict and (foreign := _FOREIGN.search(text)):
@@ -79,10 +79,10 @@ class Template:
         self._origin = _pieces(origin)
         self._path = _pieces(path)
         self.has_query = "?" in path or "{query}" in path
-        known = {*_IN_URLS, *settings.variables}
+        allowed_names = {*_IN_URLS, *settings.variables}
         for name in _PIECE.findall(text):
-            if name not in known:
-                names = ", ".join(f"{{{each}}}" for each in sorted(known))
+            if name not in allowed_names:
+                names = ", ".join(f"{{{placeholder}}}" for placeholder in sorted(allowed_names))
                 settings.refuse(
                     "to", f"unknown placeholder {{{name}}}; the available placeholders are {names}"
                 )
@@ -91,33 +91,33 @@ class Template:
 
     def target(self, exchange: "Exchange", routed: Routed) -> bytes | None:
         """Return the upstream path and query, or None if expansion creates a dot segment."""
-        filled = _fill(self._path, self._variables, exchange, routed)
-        path, mark, query = filled.partition(b"?")
+        expanded = _expand(self._path, self._variables, exchange, routed)
+        path, separator, query = expanded.partition(b"?")
         if path[:1] != b"/":
             path = b"/" + path
         table = None if exchange.vhost is None else exchange.vhost.policy.rules
         literal = table is not None and table.rules.literal_paths
         if has_dots(segments_of(path)) if literal else may_have_dots(path):
             return None
-        return path + (mark + query if self.has_query else query_of(exchange.request.target))
+        return path + (separator + query if self.has_query else query_of(exchange.request.target))
 
     def location(self, exchange: "Exchange", routed: Routed) -> bytes:
         r"""Return the value of the Location header.
 
         Leading slashes are collapsed, because browsers treat `//x` and `/\\x` as another site.
         """
-        filled = _fill(self._path, self._variables, exchange, routed)
+        expanded = _expand(self._path, self._variables, exchange, routed)
         if not self._origin:
-            return b"/" + filled.lstrip(b"/\\")
-        if filled and filled[:1] not in b"/?#":
-            filled = b"/" + filled
-        return _fill(self._origin, frozenset(), exchange, routed) + filled
+            return b"/" + expanded.lstrip(b"/\\")
+        if expanded and expanded[:1] not in b"/?#":
+            expanded = b"/" + expanded
+        return _expand(self._origin, frozenset(), exchange, routed) + expanded
 
 
 def query_of(target: bytes) -> bytes:
     """Return a target's query string including `?`, or empty bytes."""
-    place = target.find(b"?")
-    return b"" if place < 0 else target[place:]
+    index = target.find(b"?")
+    return b"" if index < 0 else target[index:]
 
 
 def _pieces(text: str) -> tuple[bytes | str, ...]:
@@ -130,24 +130,24 @@ def _pieces(text: str) -> tuple[bytes | str, ...]:
     return tuple(piece for piece in pieces if piece)
 
 
-def _fill(
+def _expand(
     pieces: tuple[bytes | str, ...], variables: frozenset[str], exchange: "Exchange", routed: Routed
 ) -> bytes:
     """Expand the placeholders. After a literal `?`, values are encoded as query parameters."""
-    filled, asks = [], False
+    expanded, in_query = [], False
     for piece in pieces:
         if isinstance(piece, bytes):
-            filled.append(piece)
-            asks = asks or b"?" in piece
+            expanded.append(piece)
+            in_query = in_query or b"?" in piece
             continue
         if piece in variables:
             assert routed.found is not None
             part = routed.found.variables[piece]
-            part = part if asks else quote_from_bytes(part, safe=_SEGMENT).encode()
+            part = part if in_query else quote_from_bytes(part, safe=_SEGMENT).encode()
         else:
             part = placeholder_value(piece, exchange, routed)
-        filled.append(quote_from_bytes(part, safe="/").encode() if asks else part)
-    return b"".join(filled)
+        expanded.append(quote_from_bytes(part, safe="/").encode() if in_query else part)
+    return b"".join(expanded)
 
 
 def placeholder_value(name: str, exchange: "Exchange", routed: Routed) -> bytes:
@@ -178,14 +178,14 @@ def placeholder_value(name: str, exchange: "Exchange", routed: Routed) -> bytes:
     path = b"/" if request.target == b"*" else request.target.partition(b"?")[0]
     if name == "path":
         return path
-    rest = path if routed.found is None else behind(path, routed.found.matched_segments)
+    rest = path if routed.found is None else path_after(path, routed.found.matched_segments)
     return rest if name == "rest" else path[: len(path) - len(rest)]
 
 
-def reject_placeholders(settings: PluginForm, field: str, body: bytes) -> None:
+def reject_placeholders(settings: PluginSettings, field: str, body: bytes) -> None:
     """Record an error if a fixed response body contains a placeholder, which would not expand."""
-    if settings.strict and (found := _IN_BODY.search(body)):
-        name = found[0].decode()[1:-1]
+    if settings.strict and (match_result := _IN_BODY.search(body)):
+        name = match_result[0].decode()[1:-1]
         fix = f"remove it, or write {{ {name} }} with spaces if it is part of a script"
         settings.refuse(field, f"placeholders such as {{{name}}} do not work in a body; {fix}")
 
@@ -198,7 +198,7 @@ class RewritePlugin(Plugin):
 
     rewrites = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._to = Template(settings, url=False)
 
@@ -212,7 +212,7 @@ class RewritePlugin(Plugin):
 class RedirectPlugin(Plugin):
     """Redirects the client to another path or URL."""
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._to = Template(settings, url=True)
         if self._to.copies_path and not self._to.has_query:

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Final, cast
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.basic_auth import CheckPassword, PasswordChecks
 from smartgw.proxy.plugins.caching import keep_uncacheable
-from smartgw.proxy.plugins.forward_auth import AskService
+from smartgw.proxy.plugins.forward_auth import AuthRequest
 from smartgw.proxy.plugins.limit import Charge, PluginLimits
-from smartgw.proxy.plugins.plugin import Ask, Plugin, PluginRefusal
+from smartgw.proxy.plugins.plugin import PluginOperation, Plugin, PluginRefusal
 from smartgw.proxy.plugins.python.plugin import CallPython
 from smartgw.routing import cors
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import MARK, ResponseHead
-from smartgw_hosts.http.syntax import Bounds
+from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 if TYPE_CHECKING:
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from smartgw.proxy.plugins.python.process import PythonFiles
     from smartgw.transport.upstream.dialer import Dialer
 
-Then = Callable[[Exchange, object], None]
+ResultCallback = Callable[[Exchange, object], None]
 
-_LOG_SECONDS: Final = 10.0
-_log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
+_LOG_INTERVAL_SECONDS: Final = 10.0
+_log = RateLimitedLogger(_LOG_INTERVAL_SECONDS, logging.getLogger(__name__))
 
-_MARKED = b"SsVvAa"
+_MARKED_INITIALS = b"SsVvAa"
 """First letters of Set-Cookie, Vary and Access-Control-*, to skip most name lookups."""
 _BODILESS = (204, 304)
 """Statuses whose responses have no Content-Length (RFC 9110 8.6)."""
@@ -54,7 +54,7 @@ class PluginRunner:
         store: Callable[[], "SharedCounters | None"],
     ) -> None:
         """`store`: see `PluginLimits`."""
-        self.head_bounds = Bounds()
+        self.head_bounds = HeadLimits()
         self._settings: PluginsConfig | None = None
         self._handler = handler
         self._dialer = dialer
@@ -88,14 +88,14 @@ class PluginRunner:
         """Run the request's remaining plugins. The return value is that of a filter."""
         plugins = cast("Sequence[Plugin]", routed.plugins)
         while routed.next_plugin < len(plugins):
-            plugin, told = plugins[routed.next_plugin], routed.told
+            plugin, result = plugins[routed.next_plugin], routed.io_result
             head = exchange.request
             target = routed.target
-            if told is None:
+            if result is None:
                 outcome = plugin.request(exchange, routed)
             else:
-                routed.told = None
-                outcome = plugin.told(exchange, routed, told)
+                routed.io_result = None
+                outcome = plugin.copied(exchange, routed, result)
             if exchange.request is not head or routed.target is not target:
                 lines = exchange.request.lines
                 excess = _excess(self.head_bounds, lines, routed.target or head.target)
@@ -103,19 +103,19 @@ class PluginRunner:
                     exchange.request = head
                     outcome = _too_large(plugin, "request", excess)
             if routed.added or isinstance(outcome, PluginAnswer):
-                own = outcome.lines if isinstance(outcome, PluginAnswer) else ()
-                excess = _excess(self.head_bounds, [*routed.added, *own], b"")
+                answer_lines = outcome.lines if isinstance(outcome, PluginAnswer) else ()
+                excess = _excess(self.head_bounds, [*routed.added, *answer_lines], b"")
                 if excess:
                     routed.added = []
                     outcome = _too_large(plugin, "response", excess)
             if outcome is None:
                 routed.next_plugin += 1
-            elif isinstance(outcome, Ask):
-                routed.told = self._ask(exchange, outcome, self._tell)
-                if routed.told is None:
+            elif isinstance(outcome, PluginOperation):
+                routed.io_result = self._perform(exchange, outcome, self._on_request_result)
+                if routed.io_result is None:
                     return FilterAction.WAIT
             elif isinstance(outcome, PluginRefusal):
-                exchange.detail = _told_clients(outcome)
+                exchange.detail = _client_detail(outcome)
                 routed.added += outcome.lines
                 return outcome.reason
             else:
@@ -123,37 +123,37 @@ class PluginRunner:
                 return FilterAction.REPLY
         return None
 
-    def _ask(self, exchange: Exchange, ask: Ask, then: Then) -> object:
+    def _perform(self, exchange: Exchange, operation: PluginOperation, callback: ResultCallback) -> object:
         """Return an operation's result, or None if `callback` will get it later."""
-        if isinstance(ask, Charge):
-            return self._limits.charge(exchange, ask, then)
-        if isinstance(ask, CheckPassword):
+        if isinstance(operation, Charge):
+            return self._limits.charge(exchange, operation, callback)
+        if isinstance(operation, CheckPassword):
             if self._passwords is None:
                 self._passwords = PasswordChecks()
-            return self._passwords.check(exchange, ask, then)
-        if isinstance(ask, CallPython):
+            return self._passwords.check(exchange, operation, callback)
+        if isinstance(operation, CallPython):
             if self._files is None:
                 from smartgw.proxy.plugins.python.process import PythonFiles
 
                 assert self._settings is not None
                 self._files = PythonFiles(self._settings)
-            return self._files.call(exchange, ask, then)
-        assert isinstance(ask, AskService)
+            return self._files.call(exchange, operation, callback)
+        assert isinstance(operation, AuthRequest)
         if self._logins is None:
             # Imported lazily to save memory when `forward_auth` is not used.
             from smartgw.proxy.plugins.login_services import LoginServices
 
             self._logins = LoginServices(self._dialer)
-        return self._logins.ask(exchange, ask, then, self.head_bounds)
+        return self._logins.submit(exchange, operation, callback, self.head_bounds)
 
-    def _tell(self, exchange: Exchange, result: object) -> None:
+    def _on_request_result(self, exchange: Exchange, result: object) -> None:
         """Resume the plugin that is waiting, unless the request has already failed."""
         if not exchange.stopped:
-            self._handler.run(exchange, self._go_on, result)
+            self._handler.run(exchange, self._resume_request, result)
 
-    def _go_on(self, exchange: Exchange, result: object) -> None:
+    def _resume_request(self, exchange: Exchange, result: object) -> None:
         assert exchange.routed is not None
-        exchange.routed.told = result
+        exchange.routed.io_result = result
         # Rerun the plugin filter, which resumes where it stopped.
         exchange.next_filter -= 1
         self._handler.resume(exchange, None)
@@ -167,8 +167,8 @@ class PluginRunner:
         assert vhost is not None
         answer = routed.answer
         assert answer is not None
-        origin = exchange.request.noted.get(headers.ORIGIN)
-        lines = [*answer.lines, *cors.of_ours(vhost.policy, origin)]
+        origin = exchange.request.captured.get(headers.ORIGIN)
+        lines = [*answer.lines, *cors.gateway_error_headers(vhost.policy, origin)]
         if answer.status in _BODILESS:
             # Clients would misread a body as the start of the next response.
             return answer.status, lines, b""
@@ -183,13 +183,13 @@ class PluginRunner:
         Return False if the response is waiting for a plugin or was replaced by an error. A waiting
         response is passed to `ExchangeHandler.release` later.
         """
-        if not routed.added and not _respond(routed):
+        if not routed.added and not _handles_responses(routed):
             return True
         response = PluginResponse(head.status, head.lines, head.length, len(routed.plugins))
         response.head = head
         response.parts = [payload]
         response.done = done
-        if not self._begin_back(exchange, routed, response):
+        if not self._start_response(exchange, routed, response):
             return False
         self.apply(routed, response)
         return True
@@ -202,14 +202,14 @@ class PluginRunner:
             names = self._names
             head.lines = lines
             head.marked = [
-                place
-                for place, line in enumerate(lines)
-                if line[0] in _MARKED and names[line[: line.index(b":")]] == MARK
+                index
+                for index, line in enumerate(lines)
+                if line[0] in _MARKED_INITIALS and names[line[: line.index(b":")]] == MARK
             ]
         head.length = response.length
         routed.encoder = response.encoder
 
-    def own_response(
+    def gateway_response(
         self,
         exchange: Exchange,
         routed: Routed,
@@ -219,16 +219,16 @@ class PluginRunner:
         close: bool,
     ) -> PluginResponse | None:
         """Run the plugins on a gateway response. Return None if it waits or is replaced."""
-        left = len(routed.plugins)
-        response = PluginResponse(status, lines, len(body), left, exchange.reason, body)
+        remaining = len(routed.plugins)
+        response = PluginResponse(status, lines, len(body), remaining, exchange.reason, body)
         response.close = close
-        return response if self._begin_back(exchange, routed, response) else None
+        return response if self._start_response(exchange, routed, response) else None
 
-    def _begin_back(self, exchange: Exchange, routed: Routed, response: PluginResponse) -> bool:
+    def _start_response(self, exchange: Exchange, routed: Routed, response: PluginResponse) -> bool:
         routed.held = None
         if routed.added:
             response.lines = response.lines + routed.added
-        outcome = self._pass_back(exchange, routed, response)
+        outcome = self._run_response_plugins(exchange, routed, response)
         if isinstance(outcome, PluginRefusal):
             self._refuse(exchange, outcome)
         elif outcome is FilterAction.WAIT:
@@ -237,24 +237,24 @@ class PluginRunner:
                 exchange.upstream.pause_reading()
         return outcome is None
 
-    def _pass_back(
+    def _run_response_plugins(
         self, exchange: Exchange, routed: Routed, response: PluginResponse
     ) -> PluginRefusal | FilterAction | None:
         """Run the response's remaining plugins. Return WAIT if one needs asynchronous I/O."""
         plugins = cast("Sequence[Plugin]", routed.plugins)
-        while response.left:
-            plugin, told = plugins[response.left - 1], response.told
+        while response.remaining:
+            plugin, result = plugins[response.remaining - 1], response.io_result
             lines = response.lines
-            if told is None:
-                ask = plugin.response(exchange, routed, response) if plugin.responds else None
-                if ask is not None:
-                    response.told = self._ask(exchange, ask, partial(self._tell_back, response))
-                    if response.told is None:
+            if result is None:
+                operation = plugin.response(exchange, routed, response) if plugin.handles_responses else None
+                if operation is not None:
+                    response.io_result = self._perform(exchange, operation, partial(self._on_response_result, response))
+                    if response.io_result is None:
                         return FilterAction.WAIT
                     continue
             else:
-                response.told = None
-                refusal = plugin.responded(exchange, routed, response, told)
+                response.io_result = None
+                refusal = plugin.resume_response(exchange, routed, response, result)
                 if refusal is not None:
                     return refusal
             if response.lines is not lines:
@@ -263,22 +263,22 @@ class PluginRunner:
                     # The error response would pass the same plugins, and grow in the same way.
                     routed.plugins = ()
                     return _too_large(plugin, "response", excess)
-            response.left -= 1
+            response.remaining -= 1
         if response.status >= 300:
             keep_uncacheable(routed, response)
         return None
 
-    def _tell_back(self, response: PluginResponse, exchange: Exchange, result: object) -> None:
+    def _on_response_result(self, response: PluginResponse, exchange: Exchange, result: object) -> None:
         """Resume the plugin that is waiting to process a response."""
         routed = exchange.routed
-        if not exchange.over and routed is not None and routed.held is response:
-            self._handler.run(exchange, self._go_back, routed, response, result)
+        if not exchange.ended and routed is not None and routed.held is response:
+            self._handler.run(exchange, self._resume_response, routed, response, result)
 
-    def _go_back(
+    def _resume_response(
         self, exchange: Exchange, routed: Routed, response: PluginResponse, result: object
     ) -> None:
-        response.told = result
-        outcome = self._pass_back(exchange, routed, response)
+        response.io_result = result
+        outcome = self._run_response_plugins(exchange, routed, response)
         if outcome is not FilterAction.WAIT:
             routed.held = None
             if outcome is None:
@@ -288,18 +288,18 @@ class PluginRunner:
                 self._refuse(exchange, outcome)
 
     def _refuse(self, exchange: Exchange, refusal: PluginRefusal) -> None:
-        self._handler.give_up(exchange, refusal.reason, _told_clients(refusal))
+        self._handler.fail(exchange, refusal.reason, _client_detail(refusal))
 
 
-def _respond(routed: Routed) -> bool:
+def _handles_responses(routed: Routed) -> bool:
     """Return whether any of the plugins processes responses."""
     for plugin in cast("Sequence[Plugin]", routed.plugins):  # noqa: SIM110 - `any` is slower
-        if plugin.responds:
+        if plugin.handles_responses:
             return True
     return False
 
 
-def _excess(bounds: Bounds, lines: Sequence[bytes], target: bytes) -> str:
+def _excess(bounds: HeadLimits, lines: Sequence[bytes], target: bytes) -> str:
     """Describe the limit that a head exceeds, or return an empty string."""
     if len(lines) > bounds.fields:
         return f"{bounds.fields} headers (limits.headers)"
@@ -323,7 +323,7 @@ def _too_large(plugin: Plugin, message: str, excess: str) -> PluginRefusal:
     return PluginRefusal(Reason.PLUGIN_HEADERS_TOO_LARGE, detail)
 
 
-def _told_clients(refusal: PluginRefusal) -> str:
+def _client_detail(refusal: PluginRefusal) -> str:
     """Return the error detail for clients. Plugin failure details are only logged."""
     if refusal.reason is not Reason.PLUGIN_FAILED:
         return refusal.detail

@@ -25,7 +25,7 @@ _BCRYPT_BYTES: Final = 72
 def hash_password(password: bytes, salt: bytes) -> str:
     """Return the hash of a password, for rules. `salt` is `SALT_BYTES` random bytes."""
     digest = _scrypt(password, salt)
-    return f"$scrypt$ln={_COST},r=8,p=1${_text(salt)}${_text(digest)}"
+    return f"$scrypt$ln={_COST},r=8,p=1${_unpadded_base64(salt)}${_unpadded_base64(digest)}"
 
 
 def is_hash(text: str) -> bool:
@@ -41,18 +41,18 @@ def decoy_hash(hashes: Iterable[str]) -> str:
 
 
 def _bcrypt_cost(text: str) -> int:
-    found = _BCRYPT.match(text)
-    return 0 if found is None else int(found[1])
+    match = _BCRYPT.match(text)
+    return 0 if match is None else int(match[1])
 
 
-def matches(password: bytes, hashed: str) -> bool:
+def verify_password(password: bytes, hashed: str) -> bool:
     """Return whether a password matches a hash. This is as slow as hashing it."""
-    found = _HASH.match(hashed)
-    if found is None:
+    match = _HASH.match(hashed)
+    if match is None:
         import bcrypt  # Most gateways never need it.
 
         return bcrypt.checkpw(password[:_BCRYPT_BYTES], hashed.encode())
-    salt, digest = (base64.b64decode(part + "=" * (-len(part) % 4)) for part in found.groups())
+    salt, digest = (base64.b64decode(part + "=" * (-len(part) % 4)) for part in match.groups())
     return hmac.compare_digest(_scrypt(password, salt), digest)
 
 
@@ -60,5 +60,5 @@ def _scrypt(password: bytes, salt: bytes) -> bytes:
     return hashlib.scrypt(password, salt=salt, n=1 << _COST, r=8, p=1, dklen=32)
 
 
-def _text(data: bytes) -> str:
+def _unpadded_base64(data: bytes) -> str:
     return base64.b64encode(data).decode().rstrip("=")

@@ -17,8 +17,8 @@ from hashlib import blake2b
 from typing import Final, Protocol
 
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.base.vault import Vault
-from smartgw.proxy.app_rules import ruled
+from smartgw.base.vault import Encryptor
+from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, RoutingTable, domain_of
@@ -28,19 +28,19 @@ Update = AppUpdate | DomainUpdate | PlatformUpdate
 SLICE_SECONDS: Final = 0.001
 """After this much work, pause for an equal time so that requests can be served."""
 _MAX_PAUSE_SECONDS: Final = 0.05
-_OVERTAKE_SECONDS: Final = 0.1
+_SUSPENSION_DELAY_SECONDS: Final = 0.1
 """A suspension waits this long for its batch. A quick change that suspends an app and moves its
 names to another app thus causes no error in between."""
-_LONG_RULES: Final = 8_192
+_LARGE_RULES_BYTES: Final = 8_192
 """Rules over this many bytes are compiled in a thread. 256 KiB takes about a second."""
-_EVERYTHING: Final = "\0"
+_GLOBAL_KEY: Final = "\0"
 """The key of a batch that is ordered against all others. IDs never contain NUL."""
 
 
 class ChangeTarget(Protocol):
     """The data plane that a queue applies changes to."""
 
-    def take_app(self, changed_id: str, update: Update | None) -> None:
+    def stage_update(self, changed_id: str, update: Update | None) -> None:
         """Add an update with compiled rules to the next routing table. None removes the id."""
 
     def publish_apps(self) -> None:
@@ -80,9 +80,9 @@ class _DisjointBatches:
             del self._by_key[key]
 
     def overlapping(self, batch: _Batch) -> set[_Batch]:
-        if _EVERYTHING in batch.keys:
+        if _GLOBAL_KEY in batch.keys:
             return set(self._by_key.values())
-        return {self._by_key[key] for key in (*batch.keys, _EVERYTHING) if key in self._by_key}
+        return {self._by_key[key] for key in (*batch.keys, _GLOBAL_KEY) if key in self._by_key}
 
 
 class ChangeQueue:
@@ -95,12 +95,12 @@ class ChangeQueue:
     """
 
     def __init__(
-        self, target: ChangeTarget, table: RoutingTable, vault: Vault | None, *, loaded: bool
+        self, target: ChangeTarget, table: RoutingTable, encryptor: Encryptor | None, *, loaded: bool
     ) -> None:
         self.loaded = loaded
         self._target = target
         self._table = table
-        self._vault = vault
+        self._encryptor = encryptor
         self.next_sequence = 1
         self._staged: dict[str, _Batch] = {}
         self._staged_by_id: dict[str, _Batch] = {}
@@ -109,14 +109,14 @@ class ChangeQueue:
         self._unfinished: set[_Batch] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         # Both are first come, first served, so the running batches go round robin.
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._executor = BackgroundExecutor()
         self._busy_seconds = 0.0
         self._compiled: dict[str, tuple[object, RouteTable | None]] = {}
         self._suspensions: dict[str, int] = {}
         """The sequence number of each app's latest suspension that is not published yet."""
         self._forced: set[str] = set()
-        self._overtaking: asyncio.TimerHandle | None = None
+        self._suspension_timer: asyncio.TimerHandle | None = None
 
     @property
     def idle(self) -> bool:
@@ -132,7 +132,7 @@ class ChangeQueue:
         """Add updates to the next change, by id. None removes an app or a domain."""
         for changed_id, update in changes.items():
             if not self.loaded:
-                self._target.take_app(changed_id, self._compile(changed_id, update))
+                self._target.stage_update(changed_id, self._compile(changed_id, update))
                 continue
             lane = self._lane(changed_id, update)
             batch = self._staged.get(lane)
@@ -156,7 +156,7 @@ class ChangeQueue:
         if self.idle:
             self._busy_seconds = 0.0
         for number, ids in enumerate(linked):
-            for batch in {self._staged_by_id[one] for one in ids if one in self._staged_by_id}:
+            for batch in {self._staged_by_id[changed_id] for changed_id in ids if changed_id in self._staged_by_id}:
                 batch.keys.add(f"\0link {sequence} {number}")
         queued = [self._enqueue(batch) for batch in self._staged.values()]
         self._staged = {}
@@ -164,14 +164,14 @@ class ChangeQueue:
         for batch in dict.fromkeys(queued):
             if batch in self._unfinished:  # otherwise it has been merged into a later one
                 self._start_if_free(batch)
-        if self._suspensions and self._overtaking is None:
+        if self._suspensions and self._suspension_timer is None:
             loop = asyncio.get_running_loop()
-            self._overtaking = loop.call_later(_OVERTAKE_SECONDS, self._overtake)
+            self._suspension_timer = loop.call_later(_SUSPENSION_DELAY_SECONDS, self._force_suspensions)
 
     def stop(self) -> None:
         """Abandon all changes that are not published."""
         self._waiting = _DisjointBatches()
-        for work in (*self._tasks, self._overtaking):
+        for work in (*self._tasks, self._suspension_timer):
             if work is not None:
                 work.cancel()
 
@@ -181,7 +181,7 @@ class ChangeQueue:
         """Return the key that groups staged updates into batches."""
         if isinstance(update, PlatformUpdate):
             # A guard may move between the platform's plugins and any app's rules.
-            return _EVERYTHING
+            return _GLOBAL_KEY
         app = update or self._table.registration(changed_id)
         return _tenant_key(app) if isinstance(app, AppUpdate) else changed_id
 
@@ -191,12 +191,12 @@ class ChangeQueue:
             yield update.app_id
         elif isinstance(update, AppUpdate):
             yield from (name.decode() for name in (update.label, *update.hostnames) if name)
-            if (before := self._table.registration(changed_id)) is not None:
-                yield _tenant_key(before)
+            if (previous := self._table.registration(changed_id)) is not None:
+                yield _tenant_key(previous)
 
     def _enqueue(self, batch: _Batch) -> _Batch:
         """Merge a batch with the waiting batches that it overlaps, and return the result."""
-        earlier = sorted(self._waiting.overlapping(batch), key=lambda one: -len(one.keys))
+        earlier = sorted(self._waiting.overlapping(batch), key=lambda waiting: -len(waiting.keys))
         merged, *others = *earlier, batch
         if merged is batch:
             self._waiting.add(batch, batch.keys)
@@ -223,31 +223,31 @@ class ChangeQueue:
     async def _run(self, batch: _Batch) -> None:
         try:
             for changed_id, update in batch.updates.items():
-                batch.updates[changed_id] = await self._compile_in_turn(changed_id, update)
+                batch.updates[changed_id] = await self._compile_fairly(changed_id, update)
             # The table has a single draft, so hold the lock until the batch is published.
-            async with self._turn:
+            async with self._lock:
                 for changed_id, update in batch.updates.items():
                     await self._pause_if_due()
-                    began = time.monotonic()
-                    self._target.take_app(changed_id, update)
-                    self._busy_seconds += time.monotonic() - began
+                    started_at = time.monotonic()
+                    self._target.stage_update(changed_id, update)
+                    self._busy_seconds += time.monotonic() - started_at
                 self._target.publish_apps()
                 self._end_suspensions(batch)
         finally:
             self._running.remove(batch)
             self._unfinished.remove(batch)
-            for following in self._waiting.overlapping(batch):
-                self._start_if_free(following)
+            for next_batch in self._waiting.overlapping(batch):
+                self._start_if_free(next_batch)
 
-    async def _compile_in_turn(self, changed_id: str, update: Update | None) -> Update | None:
+    async def _compile_fairly(self, changed_id: str, update: Update | None) -> Update | None:
         if not isinstance(update, AppUpdate) or update.rules is None:
             return self._compile(changed_id, update)
-        async with self._turn:
+        async with self._lock:
             await self._pause_if_due()
-            began = time.monotonic()
-            quick = len(update.rules) <= _LONG_RULES or self._is_compiled(update)
+            started_at = time.monotonic()
+            quick = len(update.rules) <= _LARGE_RULES_BYTES or self._is_compiled(update)
             compiled = self._compile(changed_id, update) if quick else None
-            self._busy_seconds += time.monotonic() - began
+            self._busy_seconds += time.monotonic() - started_at
         return compiled or await self._executor.run(self._compile, changed_id, update)
 
     async def _pause_if_due(self) -> None:
@@ -268,17 +268,17 @@ class ChangeQueue:
         fingerprint = _fingerprint(update)
         cached = self._compiled.get(changed_id)
         if cached is None or cached[0] != fingerprint:
-            cached = fingerprint, ruled(update, self._vault).policy.rules
+            cached = fingerprint, with_compiled_rules(update, self._encryptor).policy.rules
             self._compiled[changed_id] = cached
         return replace(update, policy=replace(update.policy, rules=cached[1]), rules=None)
 
     # ---- suspensions ----
 
-    def _overtake(self) -> None:
-        self._overtaking = None
-        if late := self._suspensions.keys() - self._forced:
-            self._forced |= late
-            self._target.force_suspended(late, forced=True)
+    def _force_suspensions(self) -> None:
+        self._suspension_timer = None
+        if overdue := self._suspensions.keys() - self._forced:
+            self._forced |= overdue
+            self._target.force_suspended(overdue, forced=True)
 
     def _end_suspensions(self, batch: _Batch) -> None:
         """Clear forced suspensions once the batch that suspends those apps is published."""

@@ -21,7 +21,7 @@ from smartgw.base.telemetry.traffic_counts import HostCounts, TrafficCounts
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import Call, Event, R, T
-from smartgw.routing.access_policy import AppTerms, IssuerRule, LlmTerms, TokenWeights, UnitBudgets
+from smartgw.routing.access_policy import AccessPolicy, IssuerRule, LlmPolicy, TokenWeights, UnitBudgets
 from smartgw.routing.policy import AppPolicy, Sticky
 from smartgw_hosts.protocol import messages as host_messages
 
@@ -93,7 +93,7 @@ class Report(NamedTuple):
 Message = Configure | Signal | DrainStep | Publication | Ack | Request | Response | Report
 
 
-def _parts(value: Any) -> tuple[type, tuple[object, ...]]:
+def _reduce_dataclass(value: Any) -> tuple[type, tuple[object, ...]]:
     return type(value), tuple(getattr(value, field.name) for field in fields(value) if field.init)
 
 
@@ -104,16 +104,16 @@ _COMPILED = (
     HostCounts,
     TrafficCounts,
     Histogram,
-    AppTerms,
+    AccessPolicy,
     IssuerRule,
-    LlmTerms,
+    LlmPolicy,
     TokenWeights,
     UnitBudgets,
     host_messages.Description,
     host_messages.Message,
 )
 for _compiled in _COMPILED:
-    copyreg.pickle(_compiled, _parts)
+    copyreg.pickle(_compiled, _reduce_dataclass)
 
 
 def encode(message: Message) -> bytes:
@@ -122,7 +122,7 @@ def encode(message: Message) -> bytes:
     return len(data).to_bytes(4, "big") + data
 
 
-class Frames:
+class FrameDecoder:
     """Splits a byte stream into messages."""
 
     __slots__ = ("_buffer",)
@@ -137,18 +137,18 @@ class Frames:
         messages: list[Message] = []
         start = 0
         while len(buffer) - start >= 4:
-            end = start + 4 + int.from_bytes(buffer[start : start + 4], "big")
-            if len(buffer) < end:
+            frame_end = start + 4 + int.from_bytes(buffer[start : start + 4], "big")
+            if len(buffer) < frame_end:
                 break
-            messages.append(pickle.loads(buffer[start + 4 : end]))
-            start = end
+            messages.append(pickle.loads(buffer[start + 4 : frame_end]))
+            start = frame_end
         del buffer[:start]
         return messages
 
 
 HIGH_WATER = 256 << 10
 """Unsent bytes above which `wait_writable` blocks."""
-MOST_WAITING = 8 << 20
+MAX_UNSENT_BYTES = 8 << 20
 """Unsent bytes after which the other side counts as stuck and the channel is closed.
 
 The largest unsent message does not count. Tenants influence the size of messages, and a size alone
@@ -167,21 +167,21 @@ class Channel(asyncio.Protocol):
     ) -> None:
         self._on_message = on_message
         self._on_closed = on_closed
-        self._frames = Frames()
+        self._frames = FrameDecoder()
         self._largest_unsent = 0
         self._transport: asyncio.Transport | None = None
-        self._room = asyncio.Event()
-        self._room.set()
+        self._writable = asyncio.Event()
+        self._writable.set()
         self._numbers = itertools.count()
         self._calls: dict[int, asyncio.Future[Any]] = {}
 
-    async def connect(self, end: socket.socket) -> None:
+    async def connect(self, sock: socket.socket) -> None:
         """Open the channel on one end of a socketpair. The socket is closed if this fails."""
         try:
-            end.setblocking(False)
-            await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=end)
+            sock.setblocking(False)
+            await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=sock)
         except BaseException:
-            end.close()
+            sock.close()
             raise
 
     def send(self, message: Message) -> None:
@@ -193,7 +193,7 @@ class Channel(asyncio.Protocol):
         still_unsent = min(self._largest_unsent, transport.get_write_buffer_size())
         self._largest_unsent = max(still_unsent, len(data))
         transport.write(data)
-        if transport.get_write_buffer_size() - self._largest_unsent > MOST_WAITING:
+        if transport.get_write_buffer_size() - self._largest_unsent > MAX_UNSENT_BYTES:
             transport.abort()
 
     def notify(self, event: Event[T], value: T) -> None:
@@ -217,14 +217,14 @@ class Channel(asyncio.Protocol):
             if not response.done():
                 response.set_exception(ConnectionError("the other process has exited"))
 
-    async def room(self) -> None:
+    async def wait_writable(self) -> None:
         """Wait until the other side has read most messages, or has closed the channel."""
-        await self._room.wait()
+        await self._writable.wait()
 
-    def behind(self, so: bool) -> None:
+    def set_reading_paused(self, paused: bool) -> None:
         """Pause or resume reading, to apply backpressure to the other side."""
         if self._transport is not None and not self._transport.is_closing():
-            if so:
+            if paused:
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()
@@ -248,11 +248,11 @@ class Channel(asyncio.Protocol):
                 response.set_result(message.value)
 
     def pause_writing(self) -> None:
-        self._room.clear()
+        self._writable.clear()
 
     def resume_writing(self) -> None:
-        self._room.set()
+        self._writable.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._room.set()
+        self._writable.set()
         self._on_closed()

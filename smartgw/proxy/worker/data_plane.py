@@ -12,15 +12,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from smartgw.base.identity import identity_of
+from smartgw.base.identity import load_cluster_identity
 from smartgw.base.os import memory
 from smartgw.base.os.listeners import EDGE, HTTP, HTTPS, LINKS, TRUSTED, ListeningSocket
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
-from smartgw.base.telemetry.problem import PartFault
+from smartgw.base.telemetry.problem import Finding
 from smartgw.proxy.access_log import AccessLog
-from smartgw.proxy.explain import Explanation, Question
-from smartgw.proxy.limits.redis_discovery import store_places
+from smartgw.proxy.explain import Explanation, ExplainRequest
+from smartgw.proxy.limits.redis_discovery import redis_target
 from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
@@ -33,14 +33,14 @@ from smartgw.routing.tunnels import TUNNEL
 from smartgw.transport import peer_tls
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
-from smartgw.transport.downstream.proxy_protocol import Make, ProxyPreface
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.downstream.proxy_protocol import ProtocolFactory, ProxyPreface
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import UNIX
 from smartgw.transport.upstream.peer_addresses import GatewayResolver
-from smartgw.transport.upstream.peer_pool import PeerLinks
+from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import HostPool, Pools, probe_after
 from smartgw_hosts.http.heads import Bounds
-from smartgw_hosts.tunnel.opening import PLACE_BYTES
+from smartgw_hosts.tunnel.opening import REPLICA_ID_BYTES
 
 if TYPE_CHECKING:
     from smartgw.proxy.tracer import Tracer
@@ -61,18 +61,18 @@ class ClientListeners:
         settings: Settings,
         sockets: Sequence[ListeningSocket],
         proxy: Proxy,
-        deadlines: Deadlines,
+        deadlines: DeadlineChecker,
         bounds: Bounds,
     ) -> None:
         self.server = Listener(settings, proxy, asyncio.get_running_loop(), deadlines, bounds)
-        self.identity = identity_of(settings)
+        self.identity = load_cluster_identity(settings)
         self.certificates: ServerCertificates | None = None
         self._settings = settings
         self._sockets = sockets
         self._limits = proxy.limits
-        self._protocols: dict[str, Make] = {HTTP: Http1Downstream}
+        self._protocols: dict[str, ProtocolFactory] = {HTTP: Http1Downstream}
 
-    def serve_https(self, protocol: Make, certificates: "ServerCertificates") -> None:
+    def serve_https(self, protocol: ProtocolFactory, certificates: "ServerCertificates") -> None:
         """Accept connections on the HTTPS sockets with a protocol. Call it before `accept`."""
         self.certificates = certificates
         self._protocols[HTTPS] = protocol
@@ -88,64 +88,64 @@ class ClientListeners:
         if server.accepting:
             return
         # Otherwise the first requests would be counted locally while Redis is being connected.
-        await self._limits.store_tried()
+        await self._limits.wait_for_first_connect()
         for name, protocol in self._protocols.items():
-            await server.listen(self._named(name), self._factory(name.encode(), protocol))
-        await server.listen(self._named(EDGE), self._from_edge)
-        await server.listen(self._named(TRUSTED), self._from_inside)
-        links = self._named(LINKS)
-        if links and self.identity is not None:
-            context = peer_tls.receiving(self.identity, self._settings.cluster)
-            await server.listen(links, peer_tls.LinkServer(server, context).protocol)
+            await server.listen(self._sockets_named(name), self._factory(name.encode(), protocol))
+        await server.listen(self._sockets_named(EDGE), self._edge_protocol)
+        await server.listen(self._sockets_named(TRUSTED), self._private_protocol)
+        peer_sockets = self._sockets_named(LINKS)
+        if peer_sockets and self.identity is not None:
+            context = peer_tls.peer_server_context(self.identity, self._settings.cluster)
+            await server.listen(peer_sockets, peer_tls.PeerServer(server, context).protocol)
 
-    async def order(self, step: DrainStep) -> None:
+    async def run_drain_step(self, step: DrainStep) -> None:
         """Run one step of a drain."""
         match step:
             case DrainStep.RETIRE:
                 self.server.retiring = True
             case DrainStep.STOP:
-                self.server.unlisten()
+                self.server.stop_accepting()
             case DrainStep.RELEASE:
                 for listener in self._sockets:
                     listener.close()
-            case DrainStep.SEND_AWAY:
-                self.server.send_away()
-            case DrainStep.CUT_SHORT:
-                self.server.cut_short()
-            case DrainStep.CUT:
-                self.server.cut()
+            case DrainStep.CLOSE_IDLE:
+                self.server.close_idle_connections()
+            case DrainStep.ABORT_REQUESTS:
+                self.server.abort_short_lived()
+            case DrainStep.ABORT_ALL:
+                self.server.abort_all()
             case DrainStep.RESUME:
                 self.server.retiring = False
                 await self.accept()
 
-    def _named(self, name: str) -> list[socket.socket]:
-        return [one.socket for one in self._sockets if one.name == name]
+    def _sockets_named(self, name: str) -> list[socket.socket]:
+        return [listener.socket for listener in self._sockets if listener.name == name]
 
-    def _factory(self, scheme: bytes, protocol: Make) -> Callable[[], asyncio.Protocol]:
+    def _factory(self, scheme: bytes, protocol: ProtocolFactory) -> Callable[[], asyncio.Protocol]:
         server = self.server
         if self._settings.listen.proxy_protocol:
             return lambda: ProxyPreface(server, scheme, protocol)
         return lambda: protocol(server, scheme, None, False)
 
-    def _from_edge(self) -> asyncio.Protocol:
+    def _edge_protocol(self) -> asyncio.Protocol:
         """Return the protocol for a connection from the operator's edge proxy."""
         connection = Http1Downstream(self.server, b"http")
         connection.client_address.edge = self._settings.listen.edge_networks
         return connection
 
-    def _from_inside(self) -> asyncio.Protocol:
+    def _private_protocol(self) -> asyncio.Protocol:
         """Return the protocol for a connection on the private listener."""
         connection = Http1Downstream(self.server, b"http")
-        connection.client_address.inside = True
+        connection.client_address.private = True
         return connection
 
 
 Endpoints = frozenset[tuple[str, int]]
 
 
-def new_place_id() -> str:
+def new_replica_id() -> str:
     """Return a random value for `ProcessConfig.place_id`."""
-    return secrets.token_hex(PLACE_BYTES)
+    return secrets.token_hex(REPLICA_ID_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +161,7 @@ class ProcessConfig:
 
     modules: tuple[str, ...] = ()
     own: Endpoints = frozenset()
-    place_id: str = field(default_factory=new_place_id)
+    place_id: str = field(default_factory=new_replica_id)
     secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
 
 
@@ -174,7 +174,7 @@ class Extension:
     def configure(self, settings: Settings) -> None:
         """Apply reloaded settings."""
 
-    def faults(self) -> Iterable[PartFault]:
+    def faults(self) -> Iterable[Finding]:
         """Return current problems. Only called on extensions in the control process."""
         return ()
 
@@ -216,18 +216,18 @@ class LocalDataPlane:
         self.counters = Counters()
         self.log = AccessLog(settings.log.access)
         self.bounds = Bounds()
-        self._deadlines = Deadlines(loop, _shortest(settings))
+        self._deadlines = DeadlineChecker(loop, _shortest_timeout(settings))
         self.pools: Pools = Pools(
             settings,
             loop,
             self._deadlines,
             self.bounds,
             on_suspect=partial(control.notify, topics.HOST_UNREACHABLE),
-            make_pool=_pool_of,
-            link_url=lambda host: self.routes.urls.pools().link(host),
+            make_pool=_create_pool,
+            url_pool=lambda host: self.routes.urls.pools().pool_for(host),
         )
-        self.pools.dialer.avoid(process.own, frozenset())
-        self.links = PeerLinks(self.pools)
+        self.pools.dialer.set_gateway_addresses(process.own, frozenset())
+        self.links = PeerPools(self.pools)
         self.proxy = Proxy(
             settings,
             self.pools,
@@ -237,19 +237,19 @@ class LocalDataPlane:
             issuers=self,
             on_stale_clusters=partial(control.notify, topics.CLUSTERS_STALE, None),
         )
-        self.proxy.router.own_vhost = _own_vhost(api)
+        self.proxy.router.own_vhost = _api_vhost(api)
         self.listeners = ClientListeners(
             settings, sockets, self.proxy, self._deadlines, self.bounds
         )
         self.routes = TableUpdater(settings, self.proxy, self.listeners.server, self.handlers)
         self._keyring: Keyring | None = None
         self._resolver = GatewayResolver(
-            partial(self.pools.dialer.avoid, process.own), self.pools.dialer.peers
+            partial(self.pools.dialer.set_gateway_addresses, process.own), self.pools.dialer.peers
         )
         self._tracer = self._make_tracer() if settings.traces.url else None
         self._set_bounds()
         self.handlers.subscribe(topics.CLUSTERS, self._set_clusters)
-        self.handlers.subscribe(topics.API_KEYS, self.proxy.filters.callers.take_keys)
+        self.handlers.subscribe(topics.API_KEYS, self.proxy.filters.callers.update_keys)
         self.handlers.subscribe(topics.ACCESS_STALE, self._set_access_stale)
         self.handlers.handle(topics.EXPLAIN, self._explain)
         for module in process.modules:
@@ -263,15 +263,15 @@ class LocalDataPlane:
         """
         self.log.start()
         self._deadlines.start()
-        settings, places = self.settings, store_places(self.settings)
+        settings, redis = self.settings, redis_target(self.settings)
         store = None
-        if places is not None:
-            budget, term = settings.redis.timeout, settings.rate_limits.window
+        if redis is not None:
+            timeout, window = settings.redis.timeout, settings.rate_limits.window
             store = SharedCounters(
-                places,
+                redis,
                 settings.cluster,
-                budget,
-                term,
+                timeout,
+                window,
                 self.counters,
                 settings.redis.max_keys_per_tenant,
             )
@@ -280,14 +280,14 @@ class LocalDataPlane:
             extension.start()
         if self._tracer is not None:
             self._tracer.start()
-        memory.keep_for_traffic()
+        memory.tune_for_traffic()
 
     def reload(self, settings: Settings, api: str | None) -> None:
         """Apply settings to new requests."""
         self.settings = settings
         self._set_bounds()
-        self._deadlines.configure(_shortest(settings))
-        self.proxy.router.own_vhost = _own_vhost(api)
+        self._deadlines.configure(_shortest_timeout(settings))
+        self.proxy.router.own_vhost = _api_vhost(api)
         for part in (self.pools, self.proxy, self.listeners, self.routes):
             part.configure(settings)
         for extension in self.extensions:
@@ -312,14 +312,14 @@ class LocalDataPlane:
         await self.proxy.limits.stop()
         await self.log.stop()
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield the problems reported by the extensions."""
         for extension in self.extensions:
             yield from extension.faults()
 
-    def write_out(self) -> None:
+    def flush_writes(self) -> None:
         """Flush all pending writes before other work."""
-        self.proxy.flush_queue.end()
+        self.proxy.flush_queue.flush_all()
 
     async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
         """Request an issuer's keys from the control plane, as the proxy's `IssuerSource`."""
@@ -330,7 +330,7 @@ class LocalDataPlane:
         from smartgw.proxy.tracer import Tracer
 
         tracer = Tracer(self.settings)
-        self.proxy.filters.trace_by(tracer)
+        self.proxy.filters.enable_tracing(tracer)
         return tracer
 
     def _set_access_stale(self, stale: bool) -> None:
@@ -338,19 +338,19 @@ class LocalDataPlane:
 
     def _set_clusters(self, view: ClusterView) -> None:
         self.proxy.router.view = view
-        self._resolver.follow(view)
+        self._resolver.update(view)
         identity = self.listeners.identity
         if identity is not None:
             self._keyring = Keyring(self.settings.cluster, (identity,), view.keys, self._keyring)
-            self.listeners.server.follow(self._keyring)
-            self.links.follow(view, self._keyring)
+            self.listeners.server.update_keyring(self._keyring)
+            self.links.update(view, self._keyring)
 
-    async def _explain(self, question: Question) -> dict[str, Any] | None:
+    async def _explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         """Explain how a request would be routed (contract 10.4)."""
         now = asyncio.get_running_loop().time()
-        client = Http1Downstream(self.listeners.server, b"http", question.client)
-        seconds = self.listeners.server.deadlines.response_head
-        return await Explanation(self.proxy, question, now).make(client, self.bounds, seconds)
+        client = Http1Downstream(self.listeners.server, b"http", query.client)
+        timeout = self.listeners.server.timeouts.response_head
+        return await Explanation(self.proxy, query, now).build(client, self.bounds, timeout)
 
     def _set_bounds(self) -> None:
         # All connections share this one object.
@@ -361,7 +361,7 @@ class LocalDataPlane:
         bounds.target = limits.uri_bytes
 
 
-def _pool_of(pools: Pools, host: HostEntry) -> HostPool:
+def _create_pool(pools: Pools, host: HostEntry) -> HostPool:
     """Return the connection pool for a host."""
     if host.address == TUNNEL:
         from smartgw.transport.upstream.tunnel_pool import TunnelPool
@@ -375,7 +375,7 @@ def _pool_of(pools: Pools, host: HostEntry) -> HostPool:
     return Http2HostPool(pools, host)
 
 
-def _own_vhost(api: str | None) -> VirtualHost | None:
+def _api_vhost(api: str | None) -> VirtualHost | None:
     return (
         None
         if api is None
@@ -383,7 +383,7 @@ def _own_vhost(api: str | None) -> VirtualHost | None:
     )
 
 
-def _shortest(settings: Settings) -> float:
+def _shortest_timeout(settings: Settings) -> float:
     deadlines = settings.timeouts
     return min(
         deadlines.request_headers,

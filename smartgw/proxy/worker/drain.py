@@ -9,9 +9,9 @@ from enum import StrEnum
 
 from smartgw.base.readiness import Phase
 from smartgw.base.settings.core import ProcessesConfig
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-LEAVING_SECONDS = 2.0
+CLOSE_GRACE_SECONDS = 2.0
 """Time reserved for closing idle connections and WebSockets, capped at a fifth of the drain
 timeout.
 """
@@ -31,24 +31,24 @@ class DrainStep(StrEnum):
     RETIRE = "retire"
     STOP = "stop"
     RELEASE = "release"
-    SEND_AWAY = "send_away"
-    CUT_SHORT = "cut_short"
-    CUT = "cut"
+    CLOSE_IDLE = "send_away"
+    ABORT_REQUESTS = "cut_short"
+    ABORT_ALL = "cut"
     RESUME = "resume"
 
     @property
-    def told(self) -> str:
+    def description(self) -> str:
         """The description of the step for the log."""
-        return _TOLD[self]
+        return _DESCRIPTIONS[self]
 
 
-_TOLD = {
+_DESCRIPTIONS = {
     DrainStep.RETIRE: "reporting not ready; closing each connection after its response",
     DrainStep.STOP: "no longer accepting connections; finishing requests in flight",
     DrainStep.RELEASE: "closing the listening sockets",
-    DrainStep.SEND_AWAY: "closing idle connections and WebSockets",
-    DrainStep.CUT_SHORT: "aborting remaining requests, except streams and model calls",
-    DrainStep.CUT: "aborting all remaining requests",
+    DrainStep.CLOSE_IDLE: "closing idle connections and WebSockets",
+    DrainStep.ABORT_REQUESTS: "aborting remaining requests, except streams and model calls",
+    DrainStep.ABORT_ALL: "aborting all remaining requests",
     DrainStep.RESUME: "drain canceled; serving traffic again",
 }
 
@@ -61,10 +61,10 @@ class Drain:
         final: whether the process exits after the drain, which then cannot be canceled.
     """
 
-    __slots__ = ("_deadline", "_stopped_at", "_times", "final", "phase")
+    __slots__ = ("_deadline", "_stopped_at", "_config", "final", "phase")
 
-    def __init__(self, times: ProcessesConfig) -> None:
-        self._times = times
+    def __init__(self, config: ProcessesConfig) -> None:
+        self._config = config
         self._deadline = 0.0
         self._stopped_at = 0.0
         self.phase = Phase.SERVING
@@ -81,7 +81,7 @@ class Drain:
         self.final = self.final or final
         if self.phase is Phase.SERVING:
             self.phase = Phase.UNREADY
-            self._deadline = now + self._times.shutdown_delay
+            self._deadline = now + self._config.shutdown_delay
             steps.append(DrainStep.RETIRE)
         if self.phase is Phase.UNREADY and not wait:
             self._deadline = now
@@ -100,26 +100,26 @@ class Drain:
         if self.phase is Phase.UNREADY and now >= self._deadline:
             self.phase = Phase.DRAINING
             self._stopped_at = now
-            self._deadline = now + self._times.drain_timeout
+            self._deadline = now + self._config.drain_timeout
             steps += [DrainStep.STOP, DrainStep.RELEASE] if self.final else [DrainStep.STOP]
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
-            last = self._stopped_at + max(
-                self._times.drain_timeout, self._times.stream_drain_timeout
+            final_deadline = self._stopped_at + max(
+                self._config.drain_timeout, self._config.stream_drain_timeout
             )
             if not connections and now >= self._stopped_at + SETTLE_SECONDS:
                 self.phase = Phase.DRAINED
-            elif now >= last:
+            elif now >= final_deadline:
                 self.phase = Phase.DRAINED
-                steps.append(DrainStep.CUT)
+                steps.append(DrainStep.ABORT_ALL)
             elif now >= self._deadline:
                 self.phase = Phase.LEAVING
-                self._deadline = last
-                steps.append(DrainStep.CUT_SHORT)
+                self._deadline = final_deadline
+                steps.append(DrainStep.ABORT_REQUESTS)
             elif self.phase is Phase.DRAINING and now >= self._deadline - min(
-                LEAVING_SECONDS, self._times.drain_timeout / 5
+                CLOSE_GRACE_SECONDS, self._config.drain_timeout / 5
             ):
                 self.phase = Phase.LEAVING
-                steps.append(DrainStep.SEND_AWAY)
+                steps.append(DrainStep.CLOSE_IDLE)
         return steps
 
 
@@ -137,12 +137,12 @@ class DrainController:
 
     def __init__(
         self,
-        times: ProcessesConfig,
-        order: Callable[[DrainStep], Awaitable[None]],
+        config: ProcessesConfig,
+        run_step: Callable[[DrainStep], Awaitable[None]],
         connections: Callable[[], Awaitable[int]],
     ) -> None:
-        self._drain = Drain(times)
-        self._order = order
+        self._drain = Drain(config)
+        self._run_step = run_step
         self._connections = connections
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
@@ -157,37 +157,37 @@ class DrainController:
         """Whether the process ends after the drain."""
         return self._drain.final
 
-    def configure(self, times: ProcessesConfig) -> None:
+    def configure(self, config: ProcessesConfig) -> None:
         """Set the timeouts for the next drain."""
         if self.phase is Phase.SERVING:
-            self._drain = Drain(times)
+            self._drain = Drain(config)
 
     async def begin(self, *, wait: bool = True, final: bool = False) -> None:
         """Start a drain, and run the first steps. See `Drain.begin`."""
         now = asyncio.get_running_loop().time()
-        await self._do(self._drain.begin(now, wait=wait, final=final))
+        await self._run_steps(self._drain.begin(now, wait=wait, final=final))
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._tick(), name="drain")
 
     async def undo(self) -> bool:
         """End the drain and serve again. Return False if it is final."""
-        await self._do(self._drain.undo())
+        await self._run_steps(self._drain.undo())
         return self.phase is Phase.SERVING
 
     async def stop(self) -> None:
         """Stop the timer."""
-        await end(self._task)
+        await cancel_and_wait(self._task)
 
     async def _tick(self) -> None:
         loop = asyncio.get_running_loop()
         while self.phase not in (Phase.SERVING, Phase.DRAINED):
             await asyncio.sleep(TICK_SECONDS)
             connections = await self._connections()
-            await self._do(self._drain.tick(loop.time(), connections))
+            await self._run_steps(self._drain.tick(loop.time(), connections))
         if self.phase is Phase.DRAINED and self.final:
             self.ended.set()
 
-    async def _do(self, steps: Iterable[DrainStep]) -> None:
+    async def _run_steps(self, steps: Iterable[DrainStep]) -> None:
         async with self._lock:
             for step in steps:
-                await self._order(step)
+                await self._run_step(step)

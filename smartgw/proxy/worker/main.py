@@ -15,7 +15,7 @@ from smartgw.base.os import memory
 from smartgw.base.os.listeners import ListeningSocket, address_of
 from smartgw.base.readiness import FILL_SECONDS
 from smartgw.base.settings.core import Settings
-from smartgw.base.telemetry.counters import exported
+from smartgw.base.telemetry.counters import export_counters
 from smartgw.proxy.worker.channel import (
     Ack,
     Channel,
@@ -30,16 +30,16 @@ from smartgw.proxy.worker.channel import (
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import POLL_SECONDS
-from smartgw.proxy.worker.topics import APPS, IN_FORCE
+from smartgw.proxy.worker.topics import APPS, APPLIED_BARRIER
 
-REPORT_SECONDS = 1.0
+REPORT_INTERVAL_SECONDS = 1.0
 PAUSE_SECONDS = 0.001
 """Pause between parts of an app update, so that requests can be served."""
 
 _log = logging.getLogger(__name__)
 
 
-def inherited(name: str, fd: int) -> ListeningSocket:
+def inherit_socket(name: str, fd: int) -> ListeningSocket:
     """Return an inherited listening socket."""
     sock = socket.socket(fileno=fd)
     sock.setblocking(False)
@@ -58,19 +58,19 @@ class Worker:
         self._messages: asyncio.Queue[Message] = asyncio.Queue()
         self._timer: asyncio.TimerHandle | None = None
         self._reported_filling = False
-        self._accepting: asyncio.Task[None] | None = None
+        self._accept_task: asyncio.Task[None] | None = None
         self._deferred: dict[str, object] = {}
         self._deferred_ack: Ack | None = None
-        self._deferring: asyncio.Task[None] | None = None
+        self._deferred_task: asyncio.Task[None] | None = None
 
-    async def run(self, end: socket.socket) -> None:
+    async def run(self, sock: socket.socket) -> None:
         """Serve traffic. `sock` is the worker's end of the channel."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             # The control process handles these, but terminals and service managers send them to the
             # whole process group.
             loop.add_signal_handler(number, lambda: None)
-        await self._channel.connect(end)
+        await self._channel.connect(sock)
         try:
             # One at a time, so that no message overtakes an earlier one.
             while (message := await self._messages.get()) is not Signal.STOP:
@@ -78,9 +78,9 @@ class Worker:
                 if self._plane and self._plane.routes.table.filling and not self._reported_filling:
                     self._report(self._plane)
                 if self._messages.empty():
-                    self._channel.behind(False)
+                    self._channel.set_reading_paused(False)
         finally:
-            for work in (self._timer, self._accepting, self._deferring):
+            for work in (self._timer, self._accept_task, self._deferred_task):
                 if work is not None:
                     work.cancel()
             if self._plane is not None:
@@ -92,7 +92,7 @@ class Worker:
 
     def _receive(self, message: Message) -> None:
         self._messages.put_nowait(message)
-        self._channel.behind(True)
+        self._channel.set_reading_paused(True)
 
     def _stop(self) -> None:
         self._messages.put_nowait(Signal.STOP)
@@ -112,7 +112,7 @@ class Worker:
                 plane.handlers.dispatch(name, value)
                 # Let requests run. Before the first apps are active, there are none to delay.
                 await asyncio.sleep(PAUSE_SECONDS if name == APPS.name and changes.loaded else 0)
-            case Ack(IN_FORCE.name) if self._deferring is not None or not changes.idle:
+            case Ack(APPLIED_BARRIER.name) if self._deferred_task is not None or not changes.idle:
                 self._deferred_ack = message
                 self._start_deferred(plane)
             case Ack():
@@ -121,14 +121,14 @@ class Worker:
                 response = await plane.handlers.dispatch_async(name, argument)
                 self._channel.send(Response(number, response))
             case DrainStep():
-                if self._accepting is not None:
-                    await self._accepting
-                await plane.listeners.order(message)
+                if self._accept_task is not None:
+                    await self._accept_task
+                await plane.listeners.run_drain_step(message)
             case Signal.ACCEPT | Signal.STAND_BY:
-                if self._deferring is not None:  # the deferred topics are part of the first state
-                    await self._deferring
+                if self._deferred_task is not None:  # the deferred topics are part of the first state
+                    await self._deferred_task
                 if message is Signal.ACCEPT:
-                    self._accepting = asyncio.create_task(self._accept(plane), name="accept")
+                    self._accept_task = asyncio.create_task(self._accept(plane), name="accept")
                 else:
                     self._channel.send(Signal.STARTED)
             case Signal.REPORT:
@@ -144,11 +144,11 @@ class Worker:
             settings, self._listeners, message.process, control=self._channel, api=message.api
         )
         self._plane.start()
-        self._report_regularly(self._plane)
+        self._report_periodically(self._plane)
 
     def _start_deferred(self, plane: LocalDataPlane) -> None:
-        if self._deferring is None:
-            self._deferring = asyncio.create_task(self._run_deferred(plane), name="deferred")
+        if self._deferred_task is None:
+            self._deferred_task = asyncio.create_task(self._run_deferred(plane), name="deferred")
 
     async def _run_deferred(self, plane: LocalDataPlane) -> None:
         """Handle messages that must wait for rules to compile, without blocking later ones."""
@@ -157,7 +157,7 @@ class Worker:
                 values, self._deferred = self._deferred, {}
                 ack, self._deferred_ack = self._deferred_ack, None
                 if not plane.routes.changes.idle:
-                    await plane.routes.in_force()
+                    await plane.routes.wait_until_applied()
                 for name, value in values.items():
                     await plane.handlers.dispatch_async(name, value)
                 if ack is not None:
@@ -166,7 +166,7 @@ class Worker:
             _log.exception("the worker cannot apply a rollout")
             self._stop()
         finally:
-            self._deferring = None
+            self._deferred_task = None
 
     async def _accept(self, plane: LocalDataPlane) -> None:
         """Accept clients once the routing table is loaded, or after a timeout."""
@@ -182,16 +182,16 @@ class Worker:
         else:
             self._channel.send(Signal.STARTED)
 
-    def _report_regularly(self, plane: LocalDataPlane) -> None:
+    def _report_periodically(self, plane: LocalDataPlane) -> None:
         self._report(plane)
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(REPORT_SECONDS, self._report_regularly, plane)
+        self._timer = loop.call_later(REPORT_INTERVAL_SECONDS, self._report_periodically, plane)
 
     def _report(self, plane: LocalDataPlane) -> None:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         self._reported_filling = plane.routes.table.filling
         report = Report(
-            counters=exported(plane.counters),
+            counters=export_counters(plane.counters),
             traffic=plane.log.take_traffic(),
             log_written=plane.log.written,
             log_dropped=plane.log.dropped,

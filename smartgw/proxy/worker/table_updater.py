@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.os import memory
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import make_vault
+from smartgw.base.vault import load_encryptor
 from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.change_queue import SLICE_SECONDS, ChangeQueue, Update
 from smartgw.routing.policy import AppState
-from smartgw.routing.rules.document import OtherUrls
+from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import AppUpdate, HostUpdate, PlatformUpdate, RoutingTable
 from smartgw.transport.downstream.listener import Listener
@@ -57,8 +57,8 @@ class UrlUpstreams:
 
     def set_variants(self, variants: Mapping[str, Mapping[str, AppUpdate]]) -> None:
         """Also check the URLs of named variants of the routing table, each with its apps by id."""
-        before, self._variants = self._variants, variants
-        for name, apps in {**before, **variants}.items():
+        previous, self._variants = self._variants, variants
+        for name, apps in {**previous, **variants}.items():
             for app_id, app in apps.items():
                 self._watch(f"{app_id}\0{name}", app if name in variants else None)
 
@@ -74,7 +74,7 @@ class UrlUpstreams:
                 self._checks.unwatch(watcher)
             return
         upstreams = app.policy.rules.upstreams.values()
-        checked = [one for one in upstreams if isinstance(one, OtherUrls) and one.check]
+        checked = [upstream for upstream in upstreams if isinstance(upstream, UrlUpstream) and upstream.check]
         if self._checks is None and checked:
             from smartgw.transport.upstream.url_checks import UrlChecks
 
@@ -88,7 +88,7 @@ class UrlUpstreams:
 
 POLL_SECONDS: Final = 0.005
 """The interval of polls that wait for a change to take effect."""
-_FIRST_SLICE: Final = 0.01
+_INITIAL_SLICE_SECONDS: Final = 0.01
 """Seconds of work on the first state between two iterations of the event loop."""
 _MANY_HOSTS: Final = 8
 """While at least this many hosts are pending, garbage collection skips the table."""
@@ -118,8 +118,8 @@ class TableUpdater:
         # With a shared state, the suspended apps are unknown until that state has been read.
         stateless = not settings.state.bucket
         self.table = RoutingTable(settings.base_domains, settings.hostnames, announced=stateless)
-        self.vault = make_vault(settings)
-        self.changes = ChangeQueue(self, self.table, self.vault, loaded=stateless)
+        self.encryptor = load_encryptor(settings)
+        self.changes = ChangeQueue(self, self.table, self.encryptor, loaded=stateless)
         self.urls = UrlUpstreams(proxy.router.pools, self.table)
         self._proxy = proxy
         self._server = server
@@ -129,12 +129,12 @@ class TableUpdater:
         self._declared: dict[str, bool] = {}
         self._apps: Collection[str] = ()
         self._complete = False
-        self._due: _Generation | None = None
+        self._pending: _Generation | None = None
         self._staging: _Generation | None = None
-        self._registering: asyncio.TimerHandle | None = None
-        self._stepping: asyncio.TimerHandle | None = None
-        self._settling = memory.Settling()
-        self._rebuilding = memory.Rebuilding(time.monotonic())
+        self._register_timer: asyncio.TimerHandle | None = None
+        self._step_timer: asyncio.TimerHandle | None = None
+        self._settling = memory.BulkChangeFreezer()
+        self._rebuilding = memory.RebuildFreezer(time.monotonic())
         handlers.subscribe(topics.HOSTS, self._update_hosts)
         handlers.subscribe(topics.APPS, self.changes.stage)
         handlers.subscribe(topics.APPS_COMMITTED, self.changes.submit)
@@ -150,12 +150,12 @@ class TableUpdater:
     @property
     def settled(self) -> bool:
         """Whether all known registered apps are in the routing table."""
-        return self.changes.loaded and self._registering is None and self.changes.idle
+        return self.changes.loaded and self._register_timer is None and self.changes.idle
 
-    async def in_force(self) -> None:
+    async def wait_until_applied(self) -> None:
         """Wait until everything registered so far is applied to requests."""
         changes = self.changes
-        unsubmitted = (self._staging is not None) + (self._due is not None)
+        unsubmitted = (self._staging is not None) + (self._pending is not None)
         sequence = changes.next_sequence - 1 + unsubmitted
         while not (changes.loaded and changes.has_published(sequence)):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
@@ -167,7 +167,7 @@ class TableUpdater:
     def stop(self) -> None:
         """Abandon all changes that are not active yet."""
         self.changes.stop()
-        for timer in (self._registering, self._stepping):
+        for timer in (self._register_timer, self._step_timer):
             if timer is not None:
                 timer.cancel()
 
@@ -179,11 +179,11 @@ class TableUpdater:
         self._publish(self.table.apply(updates, removed))
         for host_id in removed:
             # Close its connections now, because a later revocation would go unnoticed (1.4).
-            pools.follow(host_id, None, cut=True)
+            pools.update_host(host_id, None, abort=True)
         for host in updates:
-            pools.dialer.learn(host)
-            pools.follow(host.host_id, self.table.entry(host.host_id), host.cut)
-            pools.restrict(host.host_id, host.may_carry)
+            pools.dialer.cache_addresses(host)
+            pools.update_host(host.host_id, self.table.entry(host.host_id), host.cut)
+            pools.restrict(host.host_id, host.may_serve)
             if host.unresponsive:
                 pools.move_reads(host.host_id)
 
@@ -191,7 +191,7 @@ class TableUpdater:
         self._apps = frozenset(self._declared)
         self._complete = complete
         # An app whose registration is still being processed must not be reported as unknown.
-        caught_up = self.snapshot.complete or (self._registering is None and self.changes.idle)
+        caught_up = self.snapshot.complete or (self._register_timer is None and self.changes.idle)
         self._publish(self.table.declare(self._apps, complete and caught_up))
 
     def register(
@@ -202,34 +202,34 @@ class TableUpdater:
         This is the counterpart of a worker's feed: both look the apps up in slices, and merge the
         changes that arrive meanwhile.
         """
-        due = self._due = self._due or _Generation(lookup)
-        due.lookup = lookup
-        due.apps.update(app_ids)
-        due.linked += linked
-        if self._registering is None:
+        pending = self._pending = self._pending or _Generation(lookup)
+        pending.lookup = lookup
+        pending.apps.update(app_ids)
+        pending.linked += linked
+        if self._register_timer is None:
             self._stage_slice()
 
     def _stage_slice(self) -> None:
         """Pass a part of the oldest generation to the queue. Later writes go into the next one."""
-        self._registering = None
+        self._register_timer = None
         self._flush()
         if self._staging is None:
-            self._staging = self._due
-            self._due = None
+            self._staging = self._pending
+            self._pending = None
         generation = self._staging
         assert generation is not None
         # Before the first state is active, there are no requests to delay.
-        first = not self.changes.loaded
-        end = time.monotonic() + (_FIRST_SLICE if first else SLICE_SECONDS)
+        initial_load = not self.changes.loaded
+        end = time.monotonic() + (_INITIAL_SLICE_SECONDS if initial_load else SLICE_SECONDS)
         while generation.apps and time.monotonic() < end:
             app_id = generation.apps.pop()
             self.changes.stage({app_id: generation.lookup(app_id)})
         if not generation.apps:
             self._staging = None
             self.changes.submit(generation.linked)
-        if self._staging is not None or self._due is not None:
+        if self._staging is not None or self._pending is not None:
             loop = asyncio.get_running_loop()
-            self._registering = loop.call_later(0 if first else SLICE_SECONDS, self._stage_slice)
+            self._register_timer = loop.call_later(0 if initial_load else SLICE_SECONDS, self._stage_slice)
 
     def force_suspended(self, app_ids: Collection[str], *, forced: bool) -> None:
         """Suspend apps regardless of their registration, or stop doing so."""
@@ -237,24 +237,24 @@ class TableUpdater:
         for app_id in app_ids:
             self.urls.refresh(app_id)
 
-    def take_app(self, changed_id: str, update: Update | None) -> None:
+    def stage_update(self, changed_id: str, update: Update | None) -> None:
         """Process an update whose rules are compiled. It takes effect with `publish_apps`."""
         self._flush()
         if update is None:
             self.table.register((), (changed_id,))
         elif isinstance(update, PlatformUpdate):
-            self._platform = platform_plugins(update, self.vault)
+            self._platform = platform_plugins(update, self.encryptor)
         else:
             self.table.register((update,), ())
         self.urls.refresh(changed_id)
-        self._settling.note(1)
+        self._settling.record(1)
 
     def publish_apps(self) -> None:
-        """Activate all updates from `take_app`."""
+        """Activate all updates from `stage_update`."""
         self._proxy.filters.platform = self._platform
         snapshot = self.table.publish()
         replaced, self.table.replaced = self.table.replaced, []
-        memory.let_go(replaced)
+        memory.free_incrementally(replaced)
         if self._announced:
             snapshot = self.table.admit()
         if self._complete and not snapshot.complete:
@@ -263,17 +263,17 @@ class TableUpdater:
 
     def _publish(self, snapshot: Snapshot) -> None:
         self._proxy.router.snapshot = snapshot
-        if self.table.behind and self._stepping is None:
+        if self.table.behind and self._step_timer is None:
             pause = SLICE_SECONDS if self._server.accepting else 0
-            self._stepping = asyncio.get_running_loop().call_later(pause, self._step)
+            self._step_timer = asyncio.get_running_loop().call_later(pause, self._step)
 
     def _step(self) -> None:
-        self._stepping = None
+        self._step_timer = None
         self._flush()
         self._publish(self.table.step())
         much_left = self.table.waiting >= _MANY_HOSTS
-        self._rebuilding.note(len(self.snapshot.apps), time.monotonic(), much_left=much_left)
+        self._rebuilding.record(len(self.snapshot.apps), time.monotonic(), large_backlog=much_left)
 
     def _flush(self) -> None:
         """Write pending responses, so that they do not wait for the work on the table."""
-        self._proxy.flush_queue.end()
+        self._proxy.flush_queue.flush_all()

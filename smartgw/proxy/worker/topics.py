@@ -12,7 +12,7 @@ from enum import IntEnum, auto
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.proxy.explain import Question
+from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.change_queue import Update
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate
@@ -190,9 +190,9 @@ DECLARED_APPS: Final = KeyedTopic[bool]("declared apps", Stage.AFTER_APPS, size=
 """The apps that exist without an announcement. They take effect with the next `COMPLETE`."""
 COMPLETE: Final = Topic[bool]("complete", Stage.COMPLETE)
 """Whether the control plane knows all apps."""
-IN_FORCE: Final = Topic[None]("in force", Stage.LAST, acknowledged=True)
+APPLIED_BARRIER: Final = Topic[None]("in force", Stage.LAST, acknowledged=True)
 """A barrier that a worker acknowledges once everything published earlier is applied."""
-EXPLAIN: Final = Call[Question, dict[str, Any] | None]("explain")
+EXPLAIN: Final = Call[ExplainRequest, dict[str, Any] | None]("explain")
 
 # ---- to the control plane ----
 

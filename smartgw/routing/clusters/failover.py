@@ -12,17 +12,17 @@ from enum import Enum, IntEnum, auto
 from smartgw.routing.clusters.view import ClusterView
 from smartgw_hosts.ownership.clusters import ClusterState
 
-_FAILURES = 5
+_FAILURE_THRESHOLD = 5
 """Consecutive failures that open the circuit breaker of a peer."""
-_SHORTEST_TERM, _LONGEST_TERM = 1.0, 10.0
+_MIN_OPEN_SECONDS, _MAX_OPEN_SECONDS = 1.0, 10.0
 # Requests with no alternative may still try a peer whose circuit is open, but only a few at a time.
 # The per-app limit stops one slow app from hiding the peer's recovery from other apps.
-_FEW, _FEW_OF_ONE = 8, 4
-_RETRY_SHARE, _RETRY_SECONDS, _RETRIES_A_SECOND = 0.2, 10, 10
-_APPS_KEPT = 4_096
+_MAX_LAST_RESORT, _MAX_LAST_RESORT_PER_APP = 8, 4
+_RETRY_SHARE, _RETRY_SECONDS, _MIN_RETRIES_PER_SECOND = 0.2, 10, 10
+_MAX_CACHED_APPS = 4_096
 
 
-class Place(IntEnum):
+class AttemptTarget(IntEnum):
     """The destination of an attempt. An IntEnum makes the table lookups faster."""
 
     LOCAL = auto()
@@ -73,35 +73,35 @@ _FAILURE = (
     Outcome.SILENT,
     Outcome.TIMED_OUT,
 )
-_IS_AN_ANSWER = {Outcome.ANSWERED: NextAction.RETURN, Outcome.FAILED: NextAction.RETURN}
-_NOBODY_IS_ASKED = {Outcome.SUSPENDED: NextAction.RETURN}
-_ASK_ANOTHER = dict.fromkeys(_FAILURE, NextAction.NEXT)
+_RETURN_RESPONSE = {Outcome.ANSWERED: NextAction.RETURN, Outcome.FAILED: NextAction.RETURN}
+_RETURN_SUSPENDED = {Outcome.SUSPENDED: NextAction.RETURN}
+_TRY_NEXT = dict.fromkeys(_FAILURE, NextAction.NEXT)
 # The write may have been processed, and only the client knows whether a repeat is safe.
-_NEVER_TWICE = dict.fromkeys(_FAILURE, NextAction.END)
+_NO_RETRY = dict.fromkeys(_FAILURE, NextAction.END)
 # A forwarded request travels only one hop, so its 421 is not followed.
 _ONE_HOP = {Outcome.MISPLACED: NextAction.END}
-_PROVES_NOTHING_DONE = {Outcome.MISPLACED: NextAction.FOLLOW}
+_FOLLOW_OWNER = {Outcome.MISPLACED: NextAction.FOLLOW}
 
-READ: dict[Place, dict[Outcome, NextAction]] = {
-    Place.LOCAL: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _ASK_ANOTHER | _PROVES_NOTHING_DONE,
-    Place.OWNER: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _ASK_ANOTHER | _ONE_HOP,
+READ: dict[AttemptTarget, dict[Outcome, NextAction]] = {
+    AttemptTarget.LOCAL: _RETURN_RESPONSE | _RETURN_SUSPENDED | _TRY_NEXT | _FOLLOW_OWNER,
+    AttemptTarget.OWNER: _RETURN_RESPONSE | _RETURN_SUSPENDED | _TRY_NEXT | _ONE_HOP,
     # Another cluster may succeed where a fallback peer failed.
-    Place.PEER: _IS_AN_ANSWER
+    AttemptTarget.PEER: _RETURN_RESPONSE
     | {Outcome.FAILED: NextAction.NEXT, Outcome.MISPLACED: NextAction.NEXT}
-    | _NOBODY_IS_ASKED
-    | _ASK_ANOTHER,
+    | _RETURN_SUSPENDED
+    | _TRY_NEXT,
 }
 """The next action for GET, HEAD and OPTIONS: the table of contract 5."""
-WRITE: dict[Place, dict[Outcome, NextAction]] = {
-    Place.LOCAL: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _PROVES_NOTHING_DONE,
-    Place.OWNER: _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _ONE_HOP,
+WRITE: dict[AttemptTarget, dict[Outcome, NextAction]] = {
+    AttemptTarget.LOCAL: _RETURN_RESPONSE | _RETURN_SUSPENDED | _NO_RETRY | _FOLLOW_OWNER,
+    AttemptTarget.OWNER: _RETURN_RESPONSE | _RETURN_SUSPENDED | _NO_RETRY | _ONE_HOP,
 }
 """The next action for all other methods. The owner is the only peer that receives writes."""
-_NOT_BEGUN = {Outcome.NOTHING: NextAction.NEXT, Outcome.REFUSED: NextAction.NEXT}
-_OWNERLESS = _IS_AN_ANSWER | _NOBODY_IS_ASKED | _NEVER_TWICE | _ONE_HOP | _NOT_BEGUN
-OWNERLESS_WRITE: dict[Place, dict[Outcome, NextAction]] = {
-    Place.LOCAL: _OWNERLESS,
-    Place.PEER: _OWNERLESS,
+_RETRY_UNSENT = {Outcome.NOTHING: NextAction.NEXT, Outcome.REFUSED: NextAction.NEXT}
+_OWNERLESS = _RETURN_RESPONSE | _RETURN_SUSPENDED | _NO_RETRY | _ONE_HOP | _RETRY_UNSENT
+OWNERLESS_WRITE: dict[AttemptTarget, dict[Outcome, NextAction]] = {
+    AttemptTarget.LOCAL: _OWNERLESS,
+    AttemptTarget.PEER: _OWNERLESS,
 }
 """The next action for writes to apps without an owner (contract 13.17). Any peer may receive a
 write that no host has started to process.
@@ -114,10 +114,10 @@ class Attempt:
     Immutable, but not a dataclass: one is created for each forwarded request.
     """
 
-    __slots__ = ("cluster", "place")
+    __slots__ = ("cluster", "target")
 
-    def __init__(self, place: Place, cluster: str) -> None:
-        self.place = place
+    def __init__(self, target: AttemptTarget, cluster: str) -> None:
+        self.target = target
         self.cluster = cluster
 
 
@@ -139,23 +139,23 @@ class Breaker:
 
     __slots__ = (
         "_deadline",
-        "_era",
+        "_generation",
         "_failures",
-        "_few",
-        "_few_of",
-        "_on_trial",
-        "_term",
+        "_last_resort",
+        "_last_resort_by_app",
+        "_probing",
+        "_open_seconds",
     )
 
     def __init__(self) -> None:
         self._failures = 0
         self._deadline: float | None = None
-        self._term = _SHORTEST_TERM
-        self._on_trial = False
-        self._few = 0
-        self._few_of: dict[str, int] = {}
+        self._open_seconds = _MIN_OPEN_SECONDS
+        self._probing = False
+        self._last_resort = 0
+        self._last_resort_by_app: dict[str, int] = {}
         # Incremented on each state change, so that results of earlier requests are ignored.
-        self._era = 0
+        self._generation = 0
 
     @property
     def is_open(self) -> bool:
@@ -164,67 +164,67 @@ class Breaker:
 
     def admits(self, now: float) -> bool:
         """Return whether a request that has other options may go to this peer."""
-        return self._deadline is None or (now >= self._deadline and not self._on_trial)
+        return self._deadline is None or (now >= self._deadline and not self._probing)
 
-    def admits_few(self, app_id: str) -> bool:
+    def admits_last_resort(self, app_id: str) -> bool:
         """Return whether a request that has no other option may go to this peer."""
         if self._deadline is None:
             return True
-        return self._few < _FEW and self._few_of.get(app_id, 0) < _FEW_OF_ONE
+        return self._last_resort < _MAX_LAST_RESORT and self._last_resort_by_app.get(app_id, 0) < _MAX_LAST_RESORT_PER_APP
 
     def begin(self, now: float, app_id: str) -> int:
         """Record the start of a request. Pass the result to `end`."""
         if self._deadline is not None:
-            self._few += 1
-            self._few_of[app_id] = self._few_of.get(app_id, 0) + 1
-            self._on_trial = self._on_trial or now >= self._deadline
-        return self._era
+            self._last_resort += 1
+            self._last_resort_by_app[app_id] = self._last_resort_by_app.get(app_id, 0) + 1
+            self._probing = self._probing or now >= self._deadline
+        return self._generation
 
-    def end(self, era: int, now: float, app_id: str, outcome: Outcome | None, spoke: bool) -> bool:
+    def end(self, generation: int, now: float, app_id: str, outcome: Outcome | None, responded: bool) -> bool:
         """Record the end of a request. Return whether this opened the breaker.
 
         `outcome` is None if the client disconnected. `responded` is true if the peer's gateway sent
         any response, including an error.
         """
-        same = era == self._era
-        if same and self._deadline is not None:
-            self._few -= 1
-            self._few_of[app_id] -= 1
-        if spoke:
-            self.heard()
-        elif same and (outcome is None or outcome is Outcome.TIMED_OUT):
-            self._on_trial = False
-        elif same:
+        same_generation = generation == self._generation
+        if same_generation and self._deadline is not None:
+            self._last_resort -= 1
+            self._last_resort_by_app[app_id] -= 1
+        if responded:
+            self.record_response()
+        elif same_generation and (outcome is None or outcome is Outcome.TIMED_OUT):
+            self._probing = False
+        elif same_generation:
             return self._failed(now)
         return False
 
-    def heard(self) -> None:
+    def record_response(self) -> None:
         """Record a response from the peer's gateway."""
         self._failures = 0
         if self._deadline is not None:
             self._deadline = None
-            self._term = _SHORTEST_TERM
-            self._change()
+            self._open_seconds = _MIN_OPEN_SECONDS
+            self._next_generation()
 
     def _failed(self, now: float) -> bool:
         self._failures += 1
         if self._deadline is None:
-            if self._failures < _FAILURES:
+            if self._failures < _FAILURE_THRESHOLD:
                 return False
-            self._deadline = now + self._term
-            self._change()
+            self._deadline = now + self._open_seconds
+            self._next_generation()
             return True
-        if self._on_trial:
-            self._term = min(2 * self._term, _LONGEST_TERM)
-            self._deadline = now + self._term
-            self._change()
+        if self._probing:
+            self._open_seconds = min(2 * self._open_seconds, _MAX_OPEN_SECONDS)
+            self._deadline = now + self._open_seconds
+            self._next_generation()
         return False
 
-    def _change(self) -> None:
-        self._era += 1
-        self._few = 0
-        self._few_of.clear()
-        self._on_trial = False
+    def _next_generation(self) -> None:
+        self._generation += 1
+        self._last_resort = 0
+        self._last_resort_by_app.clear()
+        self._probing = False
 
 
 class RetryBudget:
@@ -233,34 +233,34 @@ class RetryBudget:
     Moving a request to another host before anything was sent does not count as a retry.
     """
 
-    __slots__ = ("_edge", "_past", "_retries", "_second", "_traffic")
+    __slots__ = ("_window_end", "_past", "_retries", "_second", "_traffic")
 
     def __init__(self) -> None:
         self._past: deque[tuple[int, int, int]] = deque()
         self._second = 0
-        self._edge = 0.0
+        self._window_end = 0.0
         self._traffic = 0
         self._retries = 0
 
     def count(self, now: float) -> None:
         """Count a request."""
-        if now >= self._edge:
+        if now >= self._window_end:
             self._roll(now)
         self._traffic += 1
 
-    def has(self, now: float) -> bool:
+    def can_retry(self, now: float) -> bool:
         """Return whether one more retry is allowed."""
-        if now >= self._edge:
+        if now >= self._window_end:
             self._roll(now)
-        if self._retries < _RETRIES_A_SECOND:
+        if self._retries < _MIN_RETRIES_PER_SECOND:
             return True
         traffic = self._traffic + sum(second[1] for second in self._past)
         retries = self._retries + sum(second[2] for second in self._past)
-        return retries < max(_RETRY_SHARE * traffic, _RETRIES_A_SECOND * _RETRY_SECONDS)
+        return retries < max(_RETRY_SHARE * traffic, _MIN_RETRIES_PER_SECOND * _RETRY_SECONDS)
 
     def take(self, now: float) -> bool:
         """Use one retry. Return whether it is allowed."""
-        if not self.has(now):
+        if not self.can_retry(now):
             return False
         self._retries += 1
         return True
@@ -270,7 +270,7 @@ class RetryBudget:
         if self._traffic or self._retries:
             self._past.append((self._second, self._traffic, self._retries))
         self._second = int(now)
-        self._edge = self._second + 1.0
+        self._window_end = self._second + 1.0
         self._traffic = self._retries = 0
         while self._past and self._past[0][0] <= self._second - _RETRY_SECONDS:
             self._past.popleft()
@@ -290,7 +290,7 @@ class Failover:
         """Return the retry budget of an app."""
         budget = self._budgets.get(app_id)
         if budget is None:
-            if len(self._budgets) >= _APPS_KEPT:
+            if len(self._budgets) >= _MAX_CACHED_APPS:
                 self._budgets.clear()
             budget = self._budgets[app_id] = RetryBudget()
         return budget
@@ -302,11 +302,11 @@ class Failover:
             breaker = self._breakers[cluster] = Breaker()
         return breaker
 
-    def keep(self, view: ClusterView) -> None:
+    def prune(self, view: ClusterView) -> None:
         """Remove the state of clusters that are no longer peers."""
-        self._breakers = {n: one for n, one in self._breakers.items() if n in view.peers}
+        self._breakers = {n: breaker for n, breaker in self._breakers.items() if n in view.peers}
 
-    def apart(self) -> "Failover":
+    def isolated_copy(self) -> "Failover":
         """Return a copy for `explain`. Changes to it do not affect requests."""
         other = Failover()
         other._breakers = copy.deepcopy(self._breakers)
@@ -314,23 +314,23 @@ class Failover:
         other._ordered = self._ordered
         return other
 
-    def aside(self) -> tuple[str, ...]:
+    def open_circuits(self) -> tuple[str, ...]:
         """Return the peers with an open circuit breaker, sorted."""
-        return tuple(sorted(name for name, one in self._breakers.items() if one.is_open))
+        return tuple(sorted(name for name, breaker in self._breakers.items() if breaker.is_open))
 
-    def _follow(self, view: ClusterView) -> None:
+    def _apply_view(self, view: ClusterView) -> None:
         if view is not self._ordered:
             self._ordered = view
             self._orders.clear()
             self._owners.clear()
-            self.keep(view)
+            self.prune(view)
 
     def owner(self, view: ClusterView, app_id: str) -> str | None:
         """Return the cached result of `owner_elsewhere`."""
-        self._follow(view)
+        self._apply_view(view)
         owner = self._owners.get(app_id)
         if owner is None:
-            if len(self._owners) >= _APPS_KEPT:
+            if len(self._owners) >= _MAX_CACHED_APPS:
                 self._owners.clear()
             owner = self._owners[app_id] = owner_elsewhere(view, app_id) or ""
         return owner or None
@@ -342,7 +342,7 @@ class Failover:
         spreads. A new or removed cluster does not change the order of the others. Draining clusters
         come last.
         """
-        self._follow(view)
+        self._apply_view(view)
         order = self._orders.get(app_id)
         if order is None:
             app = app_id.encode()
@@ -353,7 +353,7 @@ class Failover:
                 return view.peers[cluster].state is not ClusterState.DRAINING, score
 
             order = tuple(sorted(view.peers, key=rank, reverse=True))
-            if len(self._orders) >= _APPS_KEPT:
+            if len(self._orders) >= _MAX_CACHED_APPS:
                 self._orders.clear()
             self._orders[app_id] = order
         return order
@@ -371,9 +371,9 @@ class RetryPlan:
 
     __slots__ = (
         "_app",
-        "_aside",
+        "_circuit_open",
         "_deadline",
-        "_era",
+        "_generation",
         "_failover",
         "_followed",
         "_local",
@@ -383,8 +383,8 @@ class RetryPlan:
         "_view",
         "attempt",
         "intended",
-        "made",
-        "under_way",
+        "attempt_count",
+        "in_flight",
     )
 
     def __init__(
@@ -412,13 +412,13 @@ class RetryPlan:
         self._deadline = 0.0
         self._local = False
         # Built only after the first attempt fails, which is rare.
-        self._queue: deque[tuple[Place, str]] | None = None
-        self._aside: list[tuple[Place, str]] = []
+        self._queue: deque[tuple[AttemptTarget, str]] | None = None
+        self._circuit_open: list[tuple[AttemptTarget, str]] = []
         self._followed = False
-        self.under_way = False
-        self._era = 0
+        self.in_flight = False
+        self._generation = 0
         self.attempt: Attempt | None = None
-        self.made = 0
+        self.attempt_count = 0
         self.intended = view.own_id
 
     def to_owner(self, owner: str, deadline: float, now: float, *, local: bool) -> Attempt | None:
@@ -431,8 +431,8 @@ class RetryPlan:
         self._deadline = deadline
         self._local = local
         if self._failover.breaker(owner).admits(now):
-            return self._begin(Place.OWNER, owner, now)
-        self._aside.append((Place.OWNER, owner))
+            return self._begin(AttemptTarget.OWNER, owner, now)
+        self._circuit_open.append((AttemptTarget.OWNER, owner))
         return self.next(now)
 
     def only_at(self, peer: str, deadline: float, now: float) -> Attempt | None:
@@ -440,40 +440,40 @@ class RetryPlan:
         self._queue = deque()
         return self.to_owner(peer, deadline, now, local=False)
 
-    def after_local(self, deadline: float, *, made: bool) -> None:
+    def after_local(self, deadline: float, *, attempted: bool) -> None:
         """Start the plan after the local hosts failed. `attempted` is true if one was tried."""
         self._deadline = deadline
-        self.attempt = Attempt(Place.LOCAL, self._view.own_id)
-        self.made = int(made)
+        self.attempt = Attempt(AttemptTarget.LOCAL, self._view.own_id)
+        self.attempt_count = int(attempted)
 
-    def _others(self) -> deque[tuple[Place, str]]:
+    def _remaining(self) -> deque[tuple[AttemptTarget, str]]:
         """Return the clusters that have not been tried, in order."""
         queue = self._queue
         if queue is None:
             queue = self._queue = deque()
             if self._table is not WRITE and self._view.failover:
                 if self._local:
-                    queue.append((Place.LOCAL, self._view.own_id))
+                    queue.append((AttemptTarget.LOCAL, self._view.own_id))
                 order = self._failover.order(self._view, self._app)
                 for name in order:
                     if name != self.intended and name not in self._skipped:
-                        queue.append((Place.PEER, name))
+                        queue.append((AttemptTarget.PEER, name))
         return queue
 
-    def then(self, outcome: Outcome) -> NextAction:
+    def next_action(self, outcome: Outcome) -> NextAction:
         """Return the next action for this outcome of the current attempt."""
         assert self.attempt is not None
-        return self._table[self.attempt.place][outcome]
+        return self._table[self.attempt.target][outcome]
 
-    def others(self, now: float, *, again: bool, sent: bool) -> bool:
+    def has_next(self, now: float, *, replayable: bool, sent: bool) -> bool:
         """Return whether `next` would return an attempt. The arguments are the same."""
-        if now >= self._deadline or not again:
+        if now >= self._deadline or not replayable:
             return False
-        if sent and not self._failover.budget(self._app).has(now):
+        if sent and not self._failover.budget(self._app).can_retry(now):
             return False
-        return any(self._admitted(place, name, now) for place, name in self._others())
+        return any(self._admitted(target, name, now) for target, name in self._remaining())
 
-    def next(self, now: float, *, again: bool = True, sent: bool = False) -> Attempt | None:
+    def next(self, now: float, *, replayable: bool = True, sent: bool = False) -> Attempt | None:
         """Return the next attempt, or None. Call `end` for the previous attempt first.
 
         `replayable` is true if the complete request is still buffered, and `sent` is true if any
@@ -481,8 +481,8 @@ class RetryPlan:
         """
         if (
             now >= self._deadline
-            or (self.made and not again)
-            or not (self._others() or self._aside)
+            or (self.attempt_count and not replayable)
+            or not (self._remaining() or self._circuit_open)
         ):
             return None
         chosen = self._choose(now)
@@ -498,49 +498,49 @@ class RetryPlan:
         owner = view.owner(self._app)
         if self._followed or owner is None or owner not in view.peers or now >= deadline:
             return None
-        if not self._failover.breaker(owner).admits_few(self._app):
+        if not self._failover.breaker(owner).admits_last_resort(self._app):
             return None
         self._followed = True
         self._queue = deque()
-        self._aside.clear()
+        self._circuit_open.clear()
         self._view = view
         self._deadline = deadline
         self.intended = owner
-        return self._begin(Place.OWNER, owner, now)
+        return self._begin(AttemptTarget.OWNER, owner, now)
 
-    def end(self, outcome: Outcome | None, now: float, *, spoke: bool) -> bool:
+    def end(self, outcome: Outcome | None, now: float, *, responded: bool) -> bool:
         """End the current attempt. Return whether this opened its cluster's breaker.
 
         See `Breaker.end` for the arguments. Further calls for the same attempt do nothing.
         """
-        attempt, under_way = self.attempt, self.under_way
-        self.under_way = False
-        if attempt is None or not under_way:
+        attempt, in_flight = self.attempt, self.in_flight
+        self.in_flight = False
+        if attempt is None or not in_flight:
             return False
         breaker = self._failover.breaker(attempt.cluster)
-        return breaker.end(self._era, now, self._app, outcome, spoke)
+        return breaker.end(self._generation, now, self._app, outcome, responded)
 
-    def _admitted(self, place: Place, cluster: str, now: float) -> bool:
-        return place is Place.LOCAL or self._failover.breaker(cluster).admits(now)
+    def _admitted(self, target: AttemptTarget, cluster: str, now: float) -> bool:
+        return target is AttemptTarget.LOCAL or self._failover.breaker(cluster).admits(now)
 
-    def _choose(self, now: float) -> tuple[Place, str] | None:
-        queue = self._others()
+    def _choose(self, now: float) -> tuple[AttemptTarget, str] | None:
+        queue = self._remaining()
         while queue:
-            place, cluster = queue.popleft()
-            if self._admitted(place, cluster, now):
-                return place, cluster
-            self._aside.append((place, cluster))
+            target, cluster = queue.popleft()
+            if self._admitted(target, cluster, now):
+                return target, cluster
+            self._circuit_open.append((target, cluster))
         # As a last resort, try the peers whose circuit is open.
-        while self._aside:
-            place, cluster = self._aside.pop(0)
-            if self._failover.breaker(cluster).admits_few(self._app):
-                return place, cluster
+        while self._circuit_open:
+            target, cluster = self._circuit_open.pop(0)
+            if self._failover.breaker(cluster).admits_last_resort(self._app):
+                return target, cluster
         return None
 
-    def _begin(self, place: Place, cluster: str, now: float) -> Attempt:
-        self.made += 1
-        if place is not Place.LOCAL:
-            self._era = self._failover.breaker(cluster).begin(now, self._app)
-            self.under_way = True
-        self.attempt = Attempt(place, cluster)
+    def _begin(self, target: AttemptTarget, cluster: str, now: float) -> Attempt:
+        self.attempt_count += 1
+        if target is not AttemptTarget.LOCAL:
+            self._generation = self._failover.breaker(cluster).begin(now, self._app)
+            self.in_flight = True
+        self.attempt = Attempt(target, cluster)
         return self.attempt

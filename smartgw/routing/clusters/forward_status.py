@@ -47,8 +47,8 @@ class ForwardStatus:
     declined: bool = False
 
 
-NOTHING = ForwardStatus(failed=None, sent=b"", other_epoch=False)
-_ENDS_LINK = b"failed=%b;" % Reason.FORWARD_REFUSED.value.encode()
+NO_FORWARD_STATUS = ForwardStatus(failed=None, sent=b"", other_epoch=False)
+_CLOSES_CONNECTION = b"failed=%b;" % Reason.FORWARD_REFUSED.value.encode()
 
 
 def line(
@@ -78,16 +78,16 @@ def line(
     return b"x-smartgw-answer: " + b"; ".join(parts) if parts else None
 
 
-def ends_link(value: bytes) -> bool:
+def closes_peer_connection(value: bytes) -> bool:
     """Return whether the gateway accepts no more requests on this connection."""
-    return value.startswith(_ENDS_LINK)
+    return value.startswith(_CLOSES_CONNECTION)
 
 
 def parse(value: bytes | None, status: int) -> ForwardStatus:
     """Parse the header value, which is None if the response lacks the header."""
     match = None if value is None else _VALUE.fullmatch(value)
     if match is None:
-        return NOTHING
+        return NO_FORWARD_STATUS
     name, sent, declined, epoch = match.groups()
     failed = None
     if name is not None:

@@ -14,9 +14,9 @@ from typing import Final
 
 from smartgw.base.telemetry.labels import TokenFault, TokenKind
 from smartgw.routing.consumer import Consumer, ConsumerKind
-from smartgw.routing.rules.document import MAX_WITHOUT, Glob, SomeHosts
+from smartgw.routing.rules.document import MAX_EXCLUDED_UPSTREAMS, Glob, HostSubset
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from smartgw_hosts.protocol.ids import APP_ID_BYTES, check_app_id, check_id
+from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES, check_app_id, check_id
 
 NONCE_BYTES: Final = 16
 """Length of both nonces of a peer connection."""
@@ -27,24 +27,24 @@ MAX_AGE_MS: Final = 30_000
 MAX_REMAINING_MS: Final = (1 << 32) - 1
 MAX_COUNTER: Final = (1 << 64) - 1
 
-_PLAIN: Final = 1
-_CHOSEN: Final = 2
-_CALLED: Final = 3
+_VERSION_BASIC: Final = 1
+_VERSION_WITH_HOSTS: Final = 2
+_VERSION_WITH_CALLER: Final = 3
 """Token versions. Version 2 adds the host selector and version 3 the caller. Only routes and
 restricted apps need them, so gateways that support only version 1 can still serve other apps.
 """
 _CONTEXT = b"smartgw/forward-key/v1"
 # BLAKE2 personalization strings that separate the uses of one key.
-_FOR_MARKS, _FOR_LINKS = b"smartgw-mark", b"smartgw-link"
+_TOKEN_CONTEXT, _HANDSHAKE_CONTEXT = b"smartgw-mark", b"smartgw-link"
 # Token layout: version and key id; fields that many requests share (kind, scheme, epoch);
 # per-request numbers; and length-prefixed identities (client, audience, app, and the version and
 # region of the selected and excluded hosts).
 _KEY = Struct(">B8s")
-_HOW = Struct(">BB8s")
+_METADATA = Struct(">BB8s")
 _NUMBERS = Struct(">QIQ")
-_HOW_AT: Final[int] = _KEY.size
-_NUMBERS_AT: Final[int] = _HOW_AT + _HOW.size
-_WHO_AT: Final[int] = _NUMBERS_AT + _NUMBERS.size
+_METADATA_OFFSET: Final[int] = _KEY.size
+_NUMBERS_OFFSET: Final[int] = _METADATA_OFFSET + _METADATA.size
+_IDENTITY_OFFSET: Final[int] = _NUMBERS_OFFSET + _NUMBERS.size
 # Compiled code would look these up at each call.
 _pack_numbers: Final = _NUMBERS.pack
 _unpack_numbers: Final = _NUMBERS.unpack_from
@@ -52,23 +52,23 @@ _pack_lengths: Final = Struct(">IIII").pack
 _to_base64: Final = binascii.b2a_base64
 _from_base64: Final = binascii.a2b_base64
 _are_equal: Final = hmac.compare_digest
-_MOST_TEXTS = 2 * (1 + MAX_WITHOUT)
+_MAX_PATTERNS = 2 * (1 + MAX_EXCLUDED_UPSTREAMS)
 _CONSUMER_KINDS = (None, ConsumerKind.KEY, ConsumerKind.TOKEN, ConsumerKind.SESSION)
-_INSIDE = 128
+_INTERNAL_FLAG = 128
 """A flag in the consumer kind byte, set if the client may call any app."""
 _MAX_NAME = 1_024
 """Maximum size in bytes of a name, issuer or role."""
-_SHORTEST: Final[int] = _WHO_AT + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
-_MOST_OF_CALLER = 1 + 3 * (2 + _MAX_NAME)
-_MOST_OF_WHO = 1 + 16 + 1 + 64 + 2 + APP_ID_BYTES
-_LONGEST: Final[int] = _WHO_AT + _MOST_OF_WHO + _MOST_OF_CALLER + _MOST_TEXTS * (1 + 64) + TAG_BYTES
-_LAST_OF_ONE: Final = b"AQgw"
-_LAST_OF_TWO: Final = b"AEIMQUYcgkosw048"
+_MIN_TOKEN_BYTES: Final[int] = _IDENTITY_OFFSET + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
+_MAX_CALLER_BYTES = 1 + 3 * (2 + _MAX_NAME)
+_MAX_IDENTITY_BYTES = 1 + 16 + 1 + 64 + 2 + MAX_APP_ID_BYTES
+_MAX_TOKEN_BYTES: Final[int] = _IDENTITY_OFFSET + _MAX_IDENTITY_BYTES + _MAX_CALLER_BYTES + _MAX_PATTERNS * (1 + 64) + TAG_BYTES
+_FINAL_CHARS_ONE_BYTE: Final = b"AQgw"
+_FINAL_CHARS_TWO_BYTES: Final = b"AEIMQUYcgkosw048"
 """The last character of base64 before its padding, for one byte and for two (RFC 4648 3.5)."""
 _ANY: Glob = (b"", b"")
-_ALL_HOSTS = SomeHosts()
+_ALL_HOSTS = HostSubset()
 """The selector for a route to another app. A route to a host subset names the subset."""
-_MAX_VALUE: Final[int] = (_LONGEST + 2) // 3 * 4
+_MAX_VALUE: Final[int] = (_MAX_TOKEN_BYTES + 2) // 3 * 4
 
 
 _KINDS = {1: TokenKind.AFFINITY, 2: TokenKind.FAILOVER}
@@ -123,7 +123,7 @@ class ForwardToken:
         time_ms: int,
         remaining_ms: int,
         counter: int,
-        hosts: SomeHosts | None = None,
+        hosts: HostSubset | None = None,
         consumer: Consumer | None = None,
         inside: bool = False,
     ) -> None:
@@ -155,43 +155,43 @@ class PairKey:
         sender, receiver: the clusters' ids.
     """
 
-    __slots__ = ("_links", "_marks", "key_id", "receiver", "sender")
+    __slots__ = ("_handshake_hash", "_token_hash", "key_id", "receiver", "sender")
 
     def __init__(self, key_id: bytes, sender: str, receiver: str, secret: bytes) -> None:
         self.key_id = key_id
         self.sender = sender
         self.receiver = receiver
         # Pre-keyed hash states, which halve the cost of a tag.
-        self._marks = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_FOR_MARKS)
-        self._links = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_FOR_LINKS)
+        self._token_hash = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_TOKEN_CONTEXT)
+        self._handshake_hash = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_HANDSHAKE_CONTEXT)
 
-    def mark_tag(self, covered: bytes) -> bytes:
+    def token_tag(self, covered: bytes) -> bytes:
         """Return the authentication tag of a forward token."""
-        tag = self._marks.copy()
+        tag = self._token_hash.copy()
         tag.update(covered)
         return tag.digest()
 
-    def link_tag(self, sender_nonce: bytes, link_nonce: bytes) -> bytes:
+    def handshake_tag(self, sender_nonce: bytes, link_nonce: bytes) -> bytes:
         """Return the tag by which one end of a new connection proves its cluster's key."""
-        tag = self._links.copy()
+        tag = self._handshake_hash.copy()
         tag.update(_joined(sender_nonce, link_nonce, b"", b""))
         return tag.digest()
 
-    def proves_link(self, sender_nonce: bytes, link_nonce: bytes, tag: bytes) -> bool:
+    def verify_handshake(self, sender_nonce: bytes, link_nonce: bytes, tag: bytes) -> bool:
         """Return whether `tag` proves that the other end has its cluster's key."""
-        return _are_equal(self.link_tag(sender_nonce, link_nonce), tag)
+        return _are_equal(self.handshake_tag(sender_nonce, link_nonce), tag)
 
 
 def pair_key(
-    sender: str, receiver: str, mine: Identity, peer: PublicKey, *, sending: bool
+    sender: str, receiver: str, identity: Identity, peer: PublicKey, *, sending: bool
 ) -> PairKey:
     """Derive the shared secret of one direction, which takes about 0.1 ms.
 
     `sending` is true at the sender. Both ends get the same result.
     """
-    keys = (mine.public_key, peer) if sending else (peer, mine.public_key)
+    keys = (identity.public_key, peer) if sending else (peer, identity.public_key)
     fields = _joined(sender.encode(), keys[0].value, receiver.encode(), keys[1].value)
-    secret = hashlib.blake2b(_CONTEXT + fields, key=mine.agree(peer), digest_size=32).digest()
+    secret = hashlib.blake2b(_CONTEXT + fields, key=identity.shared_secret(peer), digest_size=32).digest()
     return PairKey(key_id(sender, keys[0], receiver, keys[1]), sender, receiver, secret)
 
 
@@ -229,9 +229,9 @@ class Keyring:
         for peer, keys in peers.items():
             if peer == cluster:
                 continue
-            pairs = [(mine, key) for mine in identities for key in keys]
-            for mine, key in pairs:
-                self._from[key_id(peer, key, cluster, mine.public_key)] = (peer, mine, key)
+            pairs = [(identity, key) for identity in identities for key in keys]
+            for identity, key in pairs:
+                self._from[key_id(peer, key, cluster, identity.public_key)] = (peer, identity, key)
             offered = {key_id(cluster, m.public_key, peer, k): (peer, m, k) for m, k in pairs}
             self._sending.update(offered)
             self._to[peer] = tuple(offered)
@@ -244,13 +244,13 @@ class Keyring:
         """Return the ids of the secrets for requests to a peer, best first."""
         return self._to.get(peer, ())
 
-    def sent_under(self, peer: str, name: bytes) -> PairKey | None:
+    def sending_key(self, peer: str, name: bytes) -> PairKey | None:
         """Return the secret with this id for requests to a peer, or None."""
         if name not in self._to.get(peer, ()):
             return None
         return self._key(name, self._sending[name], sending=True)
 
-    def received_under(self, name: bytes) -> PairKey | None:
+    def receiving_key(self, name: bytes) -> PairKey | None:
         """Return the secret with this id for requests from a peer, or None."""
         pair = self._from.get(name)
         return None if pair is None else self._key(name, pair, sending=False)
@@ -258,9 +258,9 @@ class Keyring:
     def _key(self, name: bytes, pair: tuple[str, Identity, PublicKey], *, sending: bool) -> PairKey:
         key = self._derived.get(name)
         if key is None:
-            peer, mine, theirs = pair
+            peer, identity, peer_key = pair
             ends = (self.cluster, peer) if sending else (peer, self.cluster)
-            key = self._derived[name] = pair_key(*ends, mine, theirs, sending=sending)
+            key = self._derived[name] = pair_key(*ends, identity, peer_key, sending=sending)
         return key
 
 
@@ -287,7 +287,7 @@ class TokenSigner:
         method: bytes,
         authority: bytes,
         target: bytes,
-        hosts: SomeHosts | None = None,
+        hosts: HostSubset | None = None,
         consumer: Consumer | None = None,
         inside: bool = False,
     ) -> bytes:
@@ -297,17 +297,17 @@ class TokenSigner:
         """
         if not 0 < counter <= MAX_COUNTER or not 0 <= remaining_ms <= MAX_REMAINING_MS:
             raise ValueError("forward token: the counter or remaining time is out of bounds")
-        version = _PLAIN if hosts is None else _CHOSEN
+        version = _VERSION_BASIC if hosts is None else _VERSION_WITH_HOSTS
         if consumer is not None or inside:
-            version = _CALLED
+            version = _VERSION_WITH_CALLER
         key = self._key
-        how, who = _encoded(version, key.key_id, kind, scheme, epoch, client, key.receiver, app_id)
-        fields = b"%b%b%b" % (how, _pack_numbers(time_ms, remaining_ms, counter), who)
-        if version == _CALLED:
-            fields += _called_by(consumer, inside)
+        metadata, identity_fields = _encoded(version, key.key_id, kind, scheme, epoch, client, key.receiver, app_id)
+        fields = b"%b%b%b" % (metadata, _pack_numbers(time_ms, remaining_ms, counter), identity_fields)
+        if version == _VERSION_WITH_CALLER:
+            fields += _encode_caller(consumer, inside)
         if hosts is not None:
-            fields += _which(hosts)
-        tag = key.mark_tag(_joined(method, authority, target, self._nonce) + fields)
+            fields += _encode_hosts(hosts)
+        tag = key.token_tag(_joined(method, authority, target, self._nonce) + fields)
         return _to_base64(fields + tag, newline=False)
 
 
@@ -335,14 +335,14 @@ def verify(
     if raw is None:
         return TokenFault.MALFORMED
     fields, tag = raw[:-TAG_BYTES], raw[-TAG_BYTES:]
-    key = keys.received_under(fields[1 : 1 + KEY_ID_BYTES])
+    key = keys.receiving_key(fields[1 : 1 + KEY_ID_BYTES])
     if key is None:
         return TokenFault.UNKNOWN_KEY
-    good = key.mark_tag(_joined(method, authority, target, nonce) + fields)
-    if not _are_equal(good, tag):
+    expected = key.token_tag(_joined(method, authority, target, nonce) + fields)
+    if not _are_equal(expected, tag):
         return TokenFault.BAD_MAC
-    time_ms, remaining_ms, counter = _unpack_numbers(fields, _NUMBERS_AT)
-    template = _template(fields[:_NUMBERS_AT] + fields[_WHO_AT:])
+    time_ms, remaining_ms, counter = _unpack_numbers(fields, _NUMBERS_OFFSET)
+    template = _template(fields[:_NUMBERS_OFFSET] + fields[_IDENTITY_OFFSET:])
     if template is None:
         # The tag is valid, so the token came from a gateway, possibly of another version.
         return TokenFault.MALFORMED
@@ -377,11 +377,11 @@ def _decoded(value: bytes) -> bytes | None:
         raw = _from_base64(value, strict_mode=True)
     except binascii.Error:
         return None
-    if not _SHORTEST <= len(raw) <= _LONGEST or raw[0] not in (_PLAIN, _CHOSEN, _CALLED):
+    if not _MIN_TOKEN_BYTES <= len(raw) <= _MAX_TOKEN_BYTES or raw[0] not in (_VERSION_BASIC, _VERSION_WITH_HOSTS, _VERSION_WITH_CALLER):
         return None
     # Reject padded input whose last character has unused bits set.
-    odd = len(raw) % 3
-    if odd and value[odd - 4] not in (_LAST_OF_ONE if odd == 1 else _LAST_OF_TWO):
+    remainder = len(raw) % 3
+    if remainder and value[remainder - 4] not in (_FINAL_CHARS_ONE_BYTE if remainder == 1 else _FINAL_CHARS_TWO_BYTES):
         return None
     return raw if len(value) == (len(raw) + 2) // 3 * 4 else None
 
@@ -401,11 +401,11 @@ def _encoded(
     app_id: str,
 ) -> tuple[bytes, bytes]:
     """Return the parts of a token before and after its numeric fields."""
-    how = _HOW.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
-    return _KEY.pack(version, key) + how, _who(client, audience, app_id)
+    metadata = _METADATA.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
+    return _KEY.pack(version, key) + metadata, _encode_identity(client, audience, app_id)
 
 
-def _who(client: str, audience: str, app_id: str) -> bytes:
+def _encode_identity(client: str, audience: str, app_id: str) -> bytes:
     """Encode the client's address, the serving cluster and the app.
 
     An IPv4-mapped address becomes IPv4.
@@ -424,19 +424,19 @@ def _who(client: str, audience: str, app_id: str) -> bytes:
 
 
 @lru_cache(maxsize=4_096)
-def _called_by(consumer: Consumer | None, inside: bool) -> bytes:
+def _encode_caller(consumer: Consumer | None, inside: bool) -> bytes:
     """Encode the caller: the kind, then the length-prefixed name, issuer and role."""
     kind = 0 if consumer is None else _CONSUMER_KINDS.index(consumer.kind)
-    code = b"%c" % (kind | (_INSIDE if inside else 0))
+    code = b"%c" % (kind | (_INTERNAL_FLAG if inside else 0))
     if consumer is None:
         return code
     texts = [text.encode() for text in (consumer.name, consumer.issuer, consumer.role)]
     return code + b"".join([len(text).to_bytes(2, "big") + text for text in texts])
 
 
-def _caller_of(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
+def _decode_caller(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
     """Decode an encoded caller and return the remaining bytes. Raises ValueError."""
-    code, inside, start = raw[0] & (_INSIDE - 1), raw[0] >= _INSIDE, 1
+    code, inside, start = raw[0] & (_INTERNAL_FLAG - 1), raw[0] >= _INTERNAL_FLAG, 1
     if code >= len(_CONSUMER_KINDS):
         raise ValueError("the kind of consumer is not known")
     kind = _CONSUMER_KINDS[code]
@@ -453,14 +453,14 @@ def _caller_of(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
 
 
 @lru_cache(maxsize=1_024)
-def _which(hosts: SomeHosts) -> bytes:
+def _encode_hosts(hosts: HostSubset) -> bytes:
     """Encode the version and region patterns of the selected and excluded hosts."""
-    globs = [glob for some in (hosts, *hosts.without) for glob in (some.version, some.region)]
+    globs = [glob for subset in (hosts, *hosts.without) for glob in (subset.version, subset.region)]
     texts = [b"*".join(_ANY if glob is None else glob) for glob in globs]
     return b"".join([b"%c%b" % (len(text), text) for text in texts])
 
 
-def _which_of(raw: bytes) -> SomeHosts:
+def _decode_hosts(raw: bytes) -> HostSubset:
     """Decode an encoded host selector. Raises ValueError."""
     globs: list[Glob | None] = []
     while raw:
@@ -469,10 +469,10 @@ def _which_of(raw: bytes) -> SomeHosts:
             raise ValueError("a version or region is truncated")
         globs.append(_glob(raw[1:end]))
         raw = raw[end:]
-    if len(globs) % 2 or not 2 <= len(globs) <= _MOST_TEXTS:
+    if len(globs) % 2 or not 2 <= len(globs) <= _MAX_PATTERNS:
         raise ValueError("the number of versions and regions is wrong")
-    without = [SomeHosts(globs[n], globs[n + 1]) for n in range(2, len(globs), 2)]
-    return SomeHosts(globs[0], globs[1], tuple(without))
+    without = [HostSubset(globs[n], globs[n + 1]) for n in range(2, len(globs), 2)]
+    return HostSubset(globs[0], globs[1], tuple(without))
 
 
 def _glob(text: bytes) -> Glob | None:
@@ -482,16 +482,16 @@ def _glob(text: bytes) -> Glob | None:
 @lru_cache(maxsize=4_096)
 def _template(raw: bytes) -> ForwardToken | None:
     """Decode a token without its numbers and tag, or return None. `verify` adds the rest."""
-    version, (kind, scheme, epoch) = raw[0], _HOW.unpack_from(raw, _HOW_AT)
+    version, (kind, scheme, epoch) = raw[0], _METADATA.unpack_from(raw, _METADATA_OFFSET)
     if kind not in _KINDS or scheme not in _SCHEMES:
         return None
-    size, start = raw[_NUMBERS_AT], _NUMBERS_AT + 1
+    size, start = raw[_NUMBERS_OFFSET], _NUMBERS_OFFSET + 1
     packed, start = raw[start : start + size], start + size
     size = raw[start] if start < len(raw) else 0
     audience, start = raw[start + 1 : start + 1 + size], start + 1 + size
     size, start = int.from_bytes(raw[start : start + 2], "big"), start + 2
     app, rest = raw[start : start + size], raw[start + size :]
-    if len(app) != size or (rest and version == _PLAIN):
+    if len(app) != size or (rest and version == _VERSION_BASIC):
         return None
     try:
         client = IPv4Address(packed) if len(packed) == 4 else IPv6Address(packed)
@@ -499,9 +499,9 @@ def _template(raw: bytes) -> ForwardToken | None:
             return None
         cluster = check_id("audience", audience.decode())
         consumer, inside = None, False
-        if version == _CALLED:
-            consumer, inside, rest = _caller_of(rest)
-        hosts = _which_of(rest) if rest or version == _CHOSEN else None
+        if version == _VERSION_WITH_CALLER:
+            consumer, inside, rest = _decode_caller(rest)
+        hosts = _decode_hosts(rest) if rest or version == _VERSION_WITH_HOSTS else None
         app_id = check_app_id(app.decode())
     except (ValueError, IndexError):
         return None
@@ -522,7 +522,7 @@ def _template(raw: bytes) -> ForwardToken | None:
     )
 
 
-def _joined(one: bytes, two: bytes, three: bytes, four: bytes) -> bytes:
+def _joined(first: bytes, second: bytes, third: bytes, fourth: bytes) -> bytes:
     """Join four fields unambiguously: first all lengths, then the fields."""
-    sizes = _pack_lengths(len(one), len(two), len(three), len(four))
-    return b"%b%b%b%b%b" % (sizes, one, two, three, four)
+    sizes = _pack_lengths(len(first), len(second), len(third), len(fourth))
+    return b"%b%b%b%b%b" % (sizes, first, second, third, fourth)

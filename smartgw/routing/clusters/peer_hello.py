@@ -21,13 +21,13 @@ PATH = b"/.well-known/smartgw/link"
 
 _VERSION = 1
 _OFFER = Struct(f">{KEY_ID_BYTES}s{TAG_BYTES}s")
-_MOST_OFFERS = 4
+_MAX_OFFERS = 4
 """Each side may have two keys during a key rotation."""
-_QUESTION = Struct(f">B{NONCE_BYTES}s")
+_REQUEST = Struct(f">B{NONCE_BYTES}s")
 # version, key id, connection nonce, receiver time in ms, idle timeout in seconds, tag
-_ANSWER = Struct(f">B{KEY_ID_BYTES}s{NONCE_BYTES}sQH{TAG_BYTES}s")
-_TOLD = Struct(f">{NONCE_BYTES}sQH")
-_MOST_KEPT = (1 << 16) - 1
+_RESPONSE = Struct(f">B{KEY_ID_BYTES}s{NONCE_BYTES}sQH{TAG_BYTES}s")
+_PARAMETERS = Struct(f">{NONCE_BYTES}sQH")
+_MAX_IDLE_SECONDS = (1 << 16) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Handshake:
     key: PairKey
     nonce: bytes
     time_ms: int
-    kept: int
+    idle_timeout: int
 
 
 def hello(ring: Keyring, peer: str, nonce: bytes) -> bytes | None:
@@ -53,15 +53,15 @@ def hello(ring: Keyring, peer: str, nonce: bytes) -> bytes | None:
     The message contains the random `nonce` and a proof for each shared secret, because the sender
     does not know which keys the peer has.
     """
-    keys = [key for name in ring.offers(peer) if (key := ring.sent_under(peer, name))]
+    keys = [key for name in ring.offers(peer) if (key := ring.sending_key(peer, name))]
     if not keys:
         return None
-    offers = [_OFFER.pack(key.key_id, key.link_tag(nonce, b"")) for key in keys[:_MOST_OFFERS]]
-    return _encoded(_QUESTION.pack(_VERSION, nonce) + b"".join(offers))
+    offers = [_OFFER.pack(key.key_id, key.handshake_tag(nonce, b"")) for key in keys[:_MAX_OFFERS]]
+    return _encoded(_REQUEST.pack(_VERSION, nonce) + b"".join(offers))
 
 
 def accept(
-    value: bytes, ring: Keyring, link_nonce: bytes, now_ms: int, kept: float
+    value: bytes, ring: Keyring, link_nonce: bytes, now_ms: int, idle_timeout: float
 ) -> tuple[str, bytes] | TokenFault:
     """Verify the sender's message. Return its cluster and the response, or the error.
 
@@ -73,37 +73,37 @@ def accept(
         idle_timeout: seconds before this gateway closes an idle connection.
     """
     raw = _decoded(value)
-    if raw is None or len(raw) < _QUESTION.size + _OFFER.size:
+    if raw is None or len(raw) < _REQUEST.size + _OFFER.size:
         return TokenFault.MALFORMED
-    offers = raw[_QUESTION.size :]
-    version, nonce = _QUESTION.unpack_from(raw)
-    if version != _VERSION or len(offers) % _OFFER.size or len(offers) > _MOST_OFFERS * _OFFER.size:
+    offers = raw[_REQUEST.size :]
+    version, nonce = _REQUEST.unpack_from(raw)
+    if version != _VERSION or len(offers) % _OFFER.size or len(offers) > _MAX_OFFERS * _OFFER.size:
         return TokenFault.MALFORMED
-    known = ((ring.received_under(name), tag) for name, tag in _OFFER.iter_unpack(offers))
+    known = ((ring.receiving_key(name), tag) for name, tag in _OFFER.iter_unpack(offers))
     key, tag = next((pair for pair in known if pair[0] is not None), (None, b""))
     if key is None:
         return TokenFault.UNKNOWN_KEY
-    if not key.proves_link(nonce, b"", tag):
+    if not key.verify_handshake(nonce, b"", tag):
         return TokenFault.BAD_MAC
-    told = _TOLD.pack(link_nonce, now_ms, max(1, min(int(kept), _MOST_KEPT)))
-    proof = key.link_tag(nonce, told)
-    return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + told + proof)
+    parameters = _PARAMETERS.pack(link_nonce, now_ms, max(1, min(int(idle_timeout), _MAX_IDLE_SECONDS)))
+    proof = key.handshake_tag(nonce, parameters)
+    return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + parameters + proof)
 
 
 def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> Handshake | TokenFault:
     """Verify the receiver's response, using the `peer` and `nonce` of the request."""
     raw = _decoded(value)
-    if raw is None or len(raw) != _ANSWER.size:
+    if raw is None or len(raw) != _RESPONSE.size:
         return TokenFault.MALFORMED
-    version, name, link_nonce, time_ms, kept, tag = _ANSWER.unpack(raw)
+    version, name, link_nonce, time_ms, idle_timeout, tag = _RESPONSE.unpack(raw)
     if version != _VERSION:
         return TokenFault.MALFORMED
-    key = ring.sent_under(peer, name)
+    key = ring.sending_key(peer, name)
     if key is None:
         return TokenFault.UNKNOWN_KEY
-    if not key.proves_link(nonce, _TOLD.pack(link_nonce, time_ms, kept), tag):
+    if not key.verify_handshake(nonce, _PARAMETERS.pack(link_nonce, time_ms, idle_timeout), tag):
         return TokenFault.BAD_MAC
-    return Handshake(key, link_nonce, time_ms, kept)
+    return Handshake(key, link_nonce, time_ms, idle_timeout)
 
 
 def _encoded(raw: bytes) -> bytes:

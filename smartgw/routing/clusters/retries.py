@@ -120,7 +120,7 @@ OUTCOMES: Final = {
     Reason.INTERNAL_ERROR: Outcome.BROKEN,
 }
 """Maps a failure reason to the attempt's outcome. Other reasons are caused by the client."""
-OF_A_PEER: Final = {
+PEER_REASONS: Final = {
     Reason.UPSTREAM_REFUSED: Reason.PEER_UNREACHABLE,
     Reason.UPSTREAM_UNVERIFIED: Reason.PEER_UNREACHABLE,
     Reason.UPSTREAM_RESET: Reason.PEER_RESET,
@@ -130,9 +130,9 @@ OF_A_PEER: Final = {
     Reason.UPSTREAM_UNRESPONSIVE: Reason.PEER_UNRESPONSIVE,
 }
 """The reasons to report if the failure happened at a peer and not at a local host."""
-OURS: Final = frozenset((Reason.OVERLOADED, Reason.NO_UPSTREAM, Reason.SATURATED))
+LOCAL_REASONS: Final = frozenset((Reason.OVERLOADED, Reason.NO_UPSTREAM, Reason.SATURATED))
 """Reasons that originate in this gateway, unless a peer reports them."""
-NOBODY: Final = frozenset(
+NO_AVAILABLE_HOST: Final = frozenset(
     (
         Reason.NO_UPSTREAM,
         Reason.SATURATED,
@@ -142,7 +142,7 @@ NOBODY: Final = frozenset(
     )
 )
 """Reasons reported by a peer that mean none of its hosts can accept the request."""
-NO_HOST: Final = NOBODY | {Reason.NOT_READY, Reason.FORWARD_REFUSED}
+NO_HOST: Final = NO_AVAILABLE_HOST | {Reason.NOT_READY, Reason.FORWARD_REFUSED}
 """Reasons reported by a peer that mean no host received the request, so a retry is cheap."""
 UNREACHABLE: Final = frozenset(
     (Reason.UPSTREAM_REFUSED, Reason.UPSTREAM_UNVERIFIED, Reason.CONNECT_TIMEOUT)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterListFault
+from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterListReason
 from smartgw_hosts.protocol.identity import PublicKey
 
 Keys = Mapping[str, tuple[PublicKey, ...]]
@@ -27,7 +27,7 @@ class Mode(StrEnum):
     """There is no active list, or it is empty. Each cluster serves all requests itself."""
 
 
-class SourceFault(StrEnum):
+class SourceFailureReason(StrEnum):
     """Why a source returned no list. Errors in the list itself have a separate enum."""
 
     UNREACHABLE = "unreachable"
@@ -36,7 +36,7 @@ class SourceFault(StrEnum):
     STALE = "stale"
 
 
-FAULTS: Final = (*SourceFault, *ClusterListFault)
+REJECTION_REASONS: Final = (*SourceFailureReason, *ClusterListReason)
 """All reasons for rejecting a source."""
 
 
@@ -60,7 +60,7 @@ class ClusterView:
 
     def __post_init__(self) -> None:
         listed = () if self.clusters is None else self.clusters.clusters
-        peers = {c.id: c for c in listed if c.counts and c.id != self.own_id}
+        peers = {c.id: c for c in listed if c.can_own_apps and c.id != self.own_id}
         object.__setattr__(self, "peers", peers)
         object.__setattr__(self, "epoch", None if self.clusters is None else self.clusters.epoch)
 
@@ -86,21 +86,21 @@ class ClusterView:
             (gateway.host, gateway.port)
             for cluster in listed
             for gateway in cluster.gateways
-            if gateway.by_address
+            if gateway.is_ip_address
         )
 
     @property
     def own_keys(self) -> tuple[PublicKey, ...]:
         """The keys listed for this cluster; there are two during a key rotation."""
-        own = None if self.clusters is None else self.clusters.get(self.own_id)
-        return () if own is None else own.keys
+        local = None if self.clusters is None else self.clusters.get(self.own_id)
+        return () if local is None else local.keys
 
     @property
     def gateway_names(self) -> frozenset[str]:
         """The names or addresses listed for this cluster's gateways."""
         listed = () if self.clusters is None else self.clusters.clusters
-        own = (cluster.gateways for cluster in listed if cluster.id == self.own_id)
-        return frozenset(gateway.host for gateways in own for gateway in gateways)
+        local = (cluster.gateways for cluster in listed if cluster.id == self.own_id)
+        return frozenset(gateway.host for gateways in local for gateway in gateways)
 
 
 class Directory:
@@ -111,7 +111,7 @@ class Directory:
     """
 
     def __init__(self, own_id: str, grace: float) -> None:
-        self.counters: dict[StrEnum, int] = dict.fromkeys(FAULTS, 0)
+        self.counters: dict[StrEnum, int] = dict.fromkeys(REJECTION_REASONS, 0)
         self.changes = 0
         self.confirmed: float | None = None
         self._own_id = own_id
@@ -135,7 +135,7 @@ class Directory:
         """Return whether a list is older than the grace period. `age` is in seconds."""
         return age >= self._grace
 
-    def take(self, clusters: ClusterList, now: float, age: float = 0.0) -> None:
+    def activate(self, clusters: ClusterList, now: float, age: float = 0.0) -> None:
         """Activate a valid list.
 
         `age` is the seconds since the source confirmed the list. It stops gateways that read each
@@ -146,9 +146,9 @@ class Directory:
         if clusters != self._clusters:
             self._clusters = clusters
             self.changes += 1
-        self._look()
+        self._update_view()
 
-    def refused(self, reason: SourceFault | ClusterListFault) -> None:
+    def record_rejection(self, reason: SourceFailureReason | ClusterListReason) -> None:
         """Count an invalid list."""
         self.counters[reason] += 1
 
@@ -162,9 +162,9 @@ class Directory:
         due = self.due
         if due is not None and now >= due:
             self._clusters = None
-        self._look()
+        self._update_view()
 
-    def _look(self) -> None:
+    def _update_view(self) -> None:
         clusters = self._clusters
         if clusters is None or not clusters.voters:
             mode = Mode.UNKNOWN
@@ -176,5 +176,5 @@ class Directory:
         if clusters is None:
             keys = before.keys
         else:
-            keys = {c.id: c.keys for c in clusters.clusters if c.counts and c.id != self._own_id}
+            keys = {c.id: c.keys for c in clusters.clusters if c.can_own_apps and c.id != self._own_id}
         self.view = ClusterView(mode, self._own_id, clusters, keys)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from smartgw.routing.rules.document import Glob, OtherApp, OtherUrls, Route, Upstream
+from smartgw.routing.rules.document import Glob, AppUpstream, UrlUpstream, Route, Upstream
 from smartgw.routing.rules.form import pattern_text
 from smartgw.routing.rules.index import Row
 
@@ -27,9 +27,9 @@ def _criteria(row: Row) -> Iterator[str]:
         ("cookie", match.cookies),
         ("query", match.query),
     ):
-        for one in criteria:
-            named = f"{kind}:{one.name.decode()}"
-            yield f"no {named}" if one.value is None else f"{named}={_text(one.value)}"
+        for criterion in criteria:
+            label = f"{kind}:{criterion.name.decode()}"
+            yield f"no {label}" if criterion.value is None else f"{label}={_text(criterion.value)}"
 
 
 def target_text(route: Route) -> str:
@@ -39,12 +39,12 @@ def target_text(route: Route) -> str:
 
 def upstream_text(upstream: Upstream) -> str:
     """Describe where an upstream sends requests."""
-    if isinstance(upstream, OtherApp):
+    if isinstance(upstream, AppUpstream):
         return f"the hosts of {upstream.app_id}"
-    if isinstance(upstream, OtherUrls):
+    if isinstance(upstream, UrlUpstream):
         return ", ".join(map(str, upstream.urls))
-    wanted = (("version", upstream.version), ("region", upstream.region))
-    texts = [f"{name} {_text(glob)}" for name, glob in wanted if glob is not None]
+    selectors = (("version", upstream.version), ("region", upstream.region))
+    texts = [f"{name} {_text(glob)}" for name, glob in selectors if glob is not None]
     return f"its hosts of {' and '.join(texts)}" if texts else "all of its hosts"
 
 

@@ -10,7 +10,7 @@ from typing import Final
 from smartgw.routing.rules.paths import PathPattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
 
-MAX_WITHOUT: Final = 4
+MAX_EXCLUDED_UPSTREAMS: Final = 4
 """Maximum upstreams that another upstream can exclude, because forward tokens list them."""
 HOSTS: Final = "hosts"
 """The built-in upstream of every app, which contains all of its verified hosts."""
@@ -20,7 +20,7 @@ Glob = tuple[bytes, ...]
 
 
 @dataclass(frozen=True)
-class RulesFault:
+class RulesViolation:
     """A validation error in a rules document.
 
     Attributes:
@@ -35,7 +35,7 @@ class RulesFault:
 class RulesRefused(ValueError):
     """The rules are invalid. Carries every validation error that was found."""
 
-    def __init__(self, *faults: RulesFault) -> None:
+    def __init__(self, *faults: RulesViolation) -> None:
         super().__init__("; ".join(f"{fault.pointer}: {fault.message}" for fault in faults))
         self.faults = faults
 
@@ -101,7 +101,7 @@ class Route:
 
 
 @dataclass(frozen=True)
-class SomeHosts:
+class HostSubset:
     """An upstream that selects a subset of the app's hosts.
 
     Attributes:
@@ -111,11 +111,11 @@ class SomeHosts:
 
     version: Glob | None = None
     region: Glob | None = None
-    without: "tuple[SomeHosts, ...]" = ()
+    without: "tuple[HostSubset, ...]" = ()
 
 
 @dataclass(frozen=True)
-class OtherApp:
+class AppUpstream:
     """An upstream that uses the hosts of another app in the same tenant."""
 
     app_id: str
@@ -146,7 +146,7 @@ class UpstreamUrl:
 
 
 @dataclass(frozen=True)
-class OtherUrls:
+class UrlUpstream:
     """An upstream of external URLs instead of enrolled hosts.
 
     Attributes:
@@ -164,7 +164,7 @@ class OtherUrls:
     ca: str | None = None
 
 
-Upstream = SomeHosts | OtherApp | OtherUrls
+Upstream = HostSubset | AppUpstream | UrlUpstream
 
 
 @dataclass(frozen=True)
@@ -183,12 +183,12 @@ class Rules:
     literal_paths: bool = False
 
 
-def glob_of(text: str) -> Glob:
+def parse_glob(text: str) -> Glob:
     """Parse a glob pattern by splitting it at each `*`."""
     return tuple(text.encode().split(b"*"))
 
 
-def fits(glob: Glob, value: bytes) -> bool:
+def glob_matches(glob: Glob, value: bytes) -> bool:
     """Return whether a value matches a glob pattern; O(n)."""
     first, last = glob[0], glob[-1]
     if len(glob) == 1:
@@ -197,11 +197,11 @@ def fits(glob: Glob, value: bytes) -> bool:
         return False
     if not value.startswith(first) or not value.endswith(last):
         return False
-    place, end = len(first), len(value) - len(last)
+    offset, end = len(first), len(value) - len(last)
     for number in range(1, len(glob) - 1):
         part = glob[number]
-        place = value.find(part, place, end)
-        if place < 0:
+        offset = value.find(part, offset, end)
+        if offset < 0:
             return False
-        place += len(part)
+        offset += len(part)
     return True

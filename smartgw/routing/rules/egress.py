@@ -10,7 +10,7 @@ from collections.abc import Container, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import Final
 
-from smartgw_hosts.protocol.addresses import outside, permitted
+from smartgw_hosts.protocol.addresses import check_external_ip, check_host_ip
 
 Networks = tuple[IPv4Network | IPv6Network, ...]
 
@@ -34,17 +34,17 @@ def tenant_refusal(
         granted: the networks in the tenant's record.
         gateways: the addresses and ports of known gateway listeners.
     """
-    if permitted(ip, port, granted, gateways) is None:
-        return None if https else permitted(ip, port, host_networks, gateways)
-    fault: str | None = f"plain HTTP to {ip} is not allowed"
+    if check_host_ip(ip, port, granted, gateways) is None:
+        return None if https else check_host_ip(ip, port, host_networks, gateways)
+    reason: str | None = f"plain HTTP to {ip} is not allowed"
     if https:
-        fault = outside(ip, port, networks=(), own=gateways, allowed=external_networks)
+        reason = check_external_ip(ip, port, networks=(), own=gateways, allowed=external_networks)
     # Hosts can have public addresses too. A /0 entry is ignored, because it matches everything.
-    if fault is None and any(ip_address(ip) in one for one in host_networks if one.prefixlen):
-        fault = f"{ip} is inside host_networks"
-    if fault is None:
+    if reason is None and any(ip_address(ip) in network for network in host_networks if network.prefixlen):
+        reason = f"{ip} is inside host_networks"
+    if reason is None:
         return None
-    return f"{fault}; the operator can allow it with: smartgw tenants set TENANT --networks CIDR"
+    return f"{reason}; the operator can allow it with: smartgw tenants set TENANT --networks CIDR"
 
 
 def tenant_via(cluster: str, base_domains: Sequence[str]) -> bytes:

@@ -6,40 +6,40 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from smartgw.routing.rules.document import RulesFault
+from smartgw.routing.rules.document import RulesViolation
 from smartgw.routing.rules.paths import VARIABLE, PathPattern, has_dots
 
-_MOST_SHOWN: Final = 60
+_MAX_DISPLAY_LENGTH: Final = 60
 
 
-class RulesForm:
+class FieldReader:
     """Reads and validates the fields of one JSON object.
 
     An invalid field is recorded as an error, and the caller gets a harmless placeholder value. Call
     `end` last to reject any fields that were not read.
     """
 
-    def __init__(self, value: object, pointer: str, faults: list[RulesFault]) -> None:
+    def __init__(self, value: object, pointer: str, errors: list[RulesViolation]) -> None:
         """`pointer` is the object's JSON pointer. Errors are appended to `errors`."""
         self.pointer = pointer
-        self.faults = faults
+        self.errors = errors
         self._known: list[str] = []
-        self._members: Mapping[str, object] = {}
+        self._fields: Mapping[str, object] = {}
         if isinstance(value, Mapping):
-            self._members = value
+            self._fields = value
         else:
-            self.refuse("", f"{shown(value)} is not an object; use {{...}}")
+            self.refuse("", f"{format_value(value)} is not an object; use {{...}}")
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._members)
+        return iter(self._fields)
 
     def refuse(self, name: str, message: str) -> None:
         """Record an error for a field, or for the object itself if `name` is empty."""
-        self.fault(self.pointer_of(name) if name else self.pointer, message)
+        self.add_error(self.pointer_of(name) if name else self.pointer, message)
 
-    def fault(self, pointer: str, message: str) -> None:
+    def add_error(self, pointer: str, message: str) -> None:
         """Record an error at any JSON pointer."""
-        self.faults.append(RulesFault(pointer, message))
+        self.errors.append(RulesViolation(pointer, message))
 
     def pointer_of(self, name: str) -> str:
         """Return the JSON pointer of a field (RFC 6901)."""
@@ -48,94 +48,94 @@ class RulesForm:
     def end(self) -> None:
         """Reject the fields that were not read."""
         known = dict.fromkeys(self._known)
-        for name in self._members:
+        for name in self._fields:
             if name not in known:
                 self.refuse(name, f"is unknown; the valid fields are {', '.join(known) or 'none'}")
 
     def value(self, name: str) -> object:
         """Return a field's raw value, or None if it is missing."""
         self._known.append(name)
-        return self._members.get(name)
+        return self._fields.get(name)
 
-    def number(self, name: str, least: int, most: int, default: int | None = None) -> int:
+    def number(self, name: str, minimum: int, maximum: int, default: int | None = None) -> int:
         """Return an integer field, which is required unless a default is given."""
         value = self.value(name)
-        if name not in self._members and default is not None:
+        if name not in self._fields and default is not None:
             return default
-        if isinstance(value, int) and not isinstance(value, bool) and least <= value <= most:
+        if isinstance(value, int) and not isinstance(value, bool) and minimum <= value <= maximum:
             return value
-        self._misfit(name, f"a number from {least} to {most}")
-        return least
+        self._reject_value(name, f"a number from {minimum} to {maximum}")
+        return minimum
 
     def flag(self, name: str, default: bool = False) -> bool:
         """Return a boolean field."""
         value = self.value(name)
-        if name not in self._members or isinstance(value, bool):
+        if name not in self._fields or isinstance(value, bool):
             return default if value is None else value is True
-        self._misfit(name, "true or false")
+        self._reject_value(name, "true or false")
         return default
 
-    def text(self, name: str, most: int, default: str | None = None) -> str:
+    def text(self, name: str, maximum: int, default: str | None = None) -> str:
         """Return a size-limited string field, which is required unless a default is given."""
         value = self.value(name)
-        if name not in self._members and default is not None:
+        if name not in self._fields and default is not None:
             return default
-        if isinstance(value, str) and is_text(value, most):
+        if isinstance(value, str) and is_text(value, maximum):
             return value
-        self._misfit(name, f"a string of at most {most} bytes")
+        self._reject_value(name, f"a string of at most {maximum} bytes")
         return ""
 
-    def entries(self, name: str, most: int, least: int = 1) -> list[tuple[str, object]]:
+    def entries(self, name: str, maximum: int, minimum: int = 1) -> list[tuple[str, object]]:
         """Return the entries of a list, each with its pointer. A missing list is empty."""
         value = self.value(name)
-        if name not in self._members:
+        if name not in self._fields:
             return []
         if not isinstance(value, list):
-            self.refuse(name, f"is not a list; use [{shown(value)}]")
+            self.refuse(name, f"is not a list; use [{format_value(value)}]")
             return []
-        if not least <= len(value) <= most:
-            self.refuse(name, f"has {len(value):,} entries; expected {least:,} to {most:,}")
+        if not minimum <= len(value) <= maximum:
+            self.refuse(name, f"has {len(value):,} entries; expected {minimum:,} to {maximum:,}")
             return []
         return [(f"{self.pointer_of(name)}/{number}", entry) for number, entry in enumerate(value)]
 
-    def texts(self, name: str, most: int) -> list[tuple[str, str]]:
+    def texts(self, name: str, maximum: int) -> list[tuple[str, str]]:
         """Return the strings of a list, each with its pointer. A missing list is empty."""
         found = []
-        for pointer, text in self.entries(name, most):
+        for pointer, text in self.entries(name, maximum):
             if isinstance(text, str) and is_text(text, 8_192):
                 found.append((pointer, text))
             else:
-                self.fault(pointer, f"{shown(text)} is not a string")
+                self.add_error(pointer, f"{format_value(text)} is not a string")
         return found
 
-    def form(self, name: str) -> "RulesForm":
+    def form(self, name: str) -> "FieldReader":
         """Return a reader for a nested object. A missing object is empty."""
-        value = self.value(name) if name in self._members else {}
+        value = self.value(name) if name in self._fields else {}
         self._known.append(name)
-        return RulesForm(value, self.pointer_of(name), self.faults)
+        return FieldReader(value, self.pointer_of(name), self.errors)
 
-    def _misfit(self, name: str, wanted: str) -> None:
-        if name in self._members:
-            self.refuse(name, f"{shown(self._members[name])} is invalid; expected {wanted}")
+    def _reject_value(self, name: str, expected: str) -> None:
+        if name in self._fields:
+            self.refuse(name, f"{format_value(self._fields[name])} is invalid; expected {expected}")
         else:
-            self.refuse(name, f"is missing; expected {wanted}")
+            self.refuse(name, f"is missing; expected {expected}")
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """Format a value as JSON for an error message, truncating it if it is long."""
     text = json.dumps(value, ensure_ascii=False, default=str)
-    return text if len(text) <= _MOST_SHOWN else f"{text[: _MOST_SHOWN - 3]}..."
+    return text if len(text) <= _MAX_DISPLAY_LENGTH else f"{text[: _MAX_DISPLAY_LENGTH - 3]}..."
 
 
-def is_text(text: str, most: int) -> bool:
+def is_text(text: str, maximum: int) -> bool:
     """Return whether a string is valid Unicode and within the byte limit."""
     try:
-        return len(text.encode()) <= most
+        return len(text.encode()) <= maximum
     except UnicodeEncodeError:
         return False
 
 
-TAKEN: Final = frozenset(("path", "rest", "query", "host"))
+RESERVED_VARIABLES: Final = frozenset(("path", "rest", "query", "host"))
 """Variable names that plugins reserve for parts of the request."""
 
 _PLAIN = "!&'+,;=:@~"
@@ -146,41 +146,41 @@ _BAD_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _NOT_PLAIN = re.compile(r"[?#*(\[^$|\\\x00-\x1f\x7f]")
 
 
-def read_pattern(form: RulesForm, member: str, text: str) -> PathPattern:
+def read_pattern(form: FieldReader, field_name: str, text: str) -> PathPattern:
     """Parse a `path` or `prefix` pattern, recording errors in `form`."""
     segments: list[bytes] = []
     names: list[str] = []
-    fault = _fault_of(text)
+    error = _pattern_error(text)
     parts = text[1:].split("/")
-    whole = member == "path"
-    if not parts[-1] and not whole:
+    exact = field_name == "path"
+    if not parts[-1] and not exact:
         parts.pop()
     for number, part in enumerate(parts):
         literals = _VARIABLE.split(part)
         variables = literals[1::2]
         del literals[1::2]
-        if not part and not (whole and number == len(parts) - 1):
-            fault = fault or "has an empty segment; use a single slash"
+        if not part and not (exact and number == len(parts) - 1):
+            error = error or "has an empty segment; use a single slash"
         if len(variables) > 1:
-            fault = fault or "has two variables in one segment; separate them with a slash"
+            error = error or "has two variables in one segment; separate them with a slash"
         if any(brace in literal for literal in literals for brace in "{}"):
-            fault = (
-                fault
+            error = (
+                error
                 or "has an unmatched brace; use {name} for a variable or %7B for a literal brace"
             )
         for name in variables:
-            fault = fault or _fault_of_name(name, names)
+            error = error or _variable_error(name, names)
         names += variables
         segments.append(VARIABLE.join(map(unquote_to_bytes, literals)))
     if has_dots(tuple(segments)):
-        fault = fault or "has a dot segment; use the normalized path"
-    if fault:
-        form.refuse(member, fault)
+        error = error or "has a dot segment; use the normalized path"
+    if error:
+        form.refuse(field_name, error)
         return PathPattern()
-    return PathPattern(tuple(segments), tuple(names), whole)
+    return PathPattern(tuple(segments), tuple(names), exact)
 
 
-def _fault_of(text: str) -> str:
+def _pattern_error(text: str) -> str:
     """Return an error message if a pattern has invalid characters, or an empty string."""
     if not text.startswith("/"):
         return "must begin with a slash, as in /api"
@@ -191,21 +191,21 @@ def _fault_of(text: str) -> str:
     found = _NOT_PLAIN.search(text)
     if found is None:
         return ""
-    wrong, meant = found[0], f"%{ord(found[0]):02X} for the literal character"
-    if wrong == "?":
+    character, escape_hint = found[0], f"%{ord(found[0]):02X} for the literal character"
+    if character == "?":
         return "has a query string; use the query field instead"
-    if wrong == "*":
-        return f"has a wildcard (*); use a prefix, {{name}} for part of a segment, or {meant}"
-    if wrong in "([^$|":
-        wanted = "use {name} to match any characters in a segment, as in /v{n}/x"
-        return f"has {wrong}, but regular expressions are not supported; {wanted}, or {meant}"
-    return f"has {wrong!r}; use {meant}"
+    if character == "*":
+        return f"has a wildcard (*); use a prefix, {{name}} for part of a segment, or {escape_hint}"
+    if character in "([^$|":
+        expected = "use {name} to match any characters in a segment, as in /v{n}/x"
+        return f"has {character}, but regular expressions are not supported; {expected}, or {escape_hint}"
+    return f"has {character!r}; use {escape_hint}"
 
 
-def _fault_of_name(name: str, others: list[str]) -> str:
+def _variable_error(name: str, others: list[str]) -> str:
     if not _VARIABLE_NAME.match(name):
         return f"{{{name}}} is not a valid variable; use a name such as {{id}}"
-    if name in TAKEN:
+    if name in RESERVED_VARIABLES:
         return f"{{{name}}} is a reserved variable; choose another name"
     return f"has {{{name}}} twice; choose another name" if name in others else ""
 
@@ -219,4 +219,4 @@ def pattern_text(pattern: PathPattern) -> str:
         name = f"{{{next(names)}}}" if variable else ""
         parts.append(quote_from_bytes(before, _PLAIN) + name + quote_from_bytes(after, _PLAIN))
     text = "/" + "/".join(parts)
-    return text if pattern.whole else f"{text.removesuffix('/')}/*"
+    return text if pattern.exact else f"{text.removesuffix('/')}/*"

@@ -8,26 +8,26 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from smartgw.base.header_names import LINE_NAMES
-from smartgw.routing.rules.document import Glob, Route, RouteMatch, fits
+from smartgw.routing.rules.document import Glob, Route, RouteMatch, glob_matches
 from smartgw.routing.rules.networks import Networks
 from smartgw.routing.rules.paths import VARIABLE, Segments, decoded, folded
-from smartgw_hosts.http.syntax import name_as_read
+from smartgw_hosts.http.syntax import normalize_header_name
 
-MAX_LOOKS: Final = 20_000
+MATCH_BUDGET: Final = 20_000
 """Work units per request: enough for thousands of matches on one path. A few dozen is typical."""
-_AS_READ: Final = name_as_read(bytes(range(256)))
+_NORMALIZED_BYTES: Final = normalize_header_name(bytes(range(256)))
 _HEADER: Final = 0
 _COOKIE: Final = 1
 _QUERY: Final = 2
 # Work units for a name-value pair, an escape, and one part of a glob.
-_PAIR: Final = 12
-_ESCAPE: Final = 5
-_PART: Final = 4
-_LOOK_BYTES: Final = 8
+_PAIR_COST: Final = 12
+_ESCAPE_COST: Final = 5
+_GLOB_PART_COST: Final = 4
+_BYTES_PER_WORK_UNIT: Final = 8
 """The number of bytes that can be searched per work unit in the worst case."""
 
 
-class TooManyLooksError(Exception):
+class MatchBudgetExceededError(Exception):
     """Matching a request would exceed the work budget."""
 
 
@@ -55,18 +55,18 @@ class Check:
 def checks_of(match: RouteMatch) -> list[Check]:
     """Return all criteria of a match."""
     sources = {_HEADER: match.headers, _COOKIE: match.cookies, _QUERY: match.query}
-    return [Check(source, one.name, one.value) for source, some in sources.items() for one in some]
+    return [Check(source, criterion.name, criterion.value) for source, criteria in sources.items() for criterion in criteria]
 
 
-def choose_pieces(checks: Iterable[Check]) -> None:
+def choose_trigrams(checks: Iterable[Check]) -> None:
     """Assign each glob the trigram that is rarest among all of these checks."""
-    starred = {one: _pieces(one.glob) for one in checks if one.glob and len(one.glob) > 1}
-    counts = Counter([piece for pieces in starred.values() for piece in pieces])
-    for check, pieces in starred.items():
+    glob_trigrams = {candidate: _trigrams(candidate.glob) for candidate in checks if candidate.glob and len(candidate.glob) > 1}
+    counts = Counter([piece for pieces in glob_trigrams.values() for piece in pieces])
+    for check, pieces in glob_trigrams.items():
         check.piece = min(pieces, key=counts.__getitem__, default=0)
 
 
-def _pieces(texts: Iterable[bytes]) -> set[int]:
+def _trigrams(texts: Iterable[bytes]) -> set[int]:
     """Return every trigram as an integer, at a cost of one work unit per byte."""
     found: set[int] = set()
     for text in texts:
@@ -75,7 +75,7 @@ def _pieces(texts: Iterable[bytes]) -> set[int]:
     return found
 
 
-class _Given:
+class _ValueSet:
     """A request's values for one name. A criterion only needs to match one of them.
 
     Attributes:
@@ -93,10 +93,10 @@ class _Given:
         self.pieces: set[int] | None = None
 
 
-_Values = dict[bytes, _Given]
+_Values = dict[bytes, _ValueSet]
 
 
-class AskedNames:
+class ReferencedNames:
     """The header, cookie and query names that an app's matches refer to.
 
     Attributes:
@@ -108,7 +108,7 @@ class AskedNames:
     def __init__(self, checks: list[Check]) -> None:
         self.all = {check.name for check in checks}
         firsts = {check.name[0] for check in checks if check.source == _HEADER}
-        self.begins = bytes([byte in firsts for byte in _AS_READ]) if firsts else b""
+        self.begins = bytes([byte in firsts for byte in _NORMALIZED_BYTES]) if firsts else b""
 
 
 class RequestValues:
@@ -117,10 +117,10 @@ class RequestValues:
     All methods raise `MatchBudgetExceededError` when the work budget is exhausted.
     """
 
-    __slots__ = ("_cookies", "_headers", "_lines", "_names", "_query", "_text", "looks")
+    __slots__ = ("_cookies", "_headers", "_lines", "_names", "_query", "_text", "work_units")
 
-    def __init__(self, query: bytes, lines: Sequence[bytes], names: AskedNames) -> None:
-        self.looks = MAX_LOOKS
+    def __init__(self, query: bytes, lines: Sequence[bytes], names: ReferencedNames) -> None:
+        self.work_units = MATCH_BUDGET
         self._text = query
         self._lines = lines
         self._names = names
@@ -128,38 +128,38 @@ class RequestValues:
         self._cookies: _Values | None = None
         self._query: _Values | None = None
 
-    def spend(self, looks: int) -> None:
+    def spend(self, work_units: int) -> None:
         """Charge work units to this request's budget."""
-        self.looks -= looks
-        if self.looks < 0:
-            raise TooManyLooksError
+        self.work_units -= work_units
+        if self.work_units < 0:
+            raise MatchBudgetExceededError
 
     def meets(self, checks: list[Check]) -> bool:
         """Return whether the request passes all of the checks."""
         for check in checks:
             self.spend(1)
-            given, glob = self._values(check.source).get(check.name), check.glob
-            if glob is None or given is None:
-                if glob is not None or given is not None:
+            value_set, glob = self._values(check.source).get(check.name), check.glob
+            if glob is None or value_set is None:
+                if glob is not None or value_set is not None:
                     return False
             elif len(glob) == 1:
-                if glob[0] not in given.values:
+                if glob[0] not in value_set.values:
                     return False
-            elif not self._search(check, glob, given):
+            elif not self._search(check, glob, value_set):
                 return False
         return True
 
-    def _search(self, check: Check, glob: Glob, given: _Given) -> bool:
+    def _search(self, check: Check, glob: Glob, value_set: _ValueSet) -> bool:
         """Return whether any value matches a glob, using trigrams to rule out most globs."""
-        if given.pieces is None and given.size < min(2 * given.spent, self.looks):
-            self.spend(given.size)
-            given.pieces = _pieces(given.values)
-        if given.pieces is not None and check.piece and check.piece not in given.pieces:
+        if value_set.pieces is None and value_set.size < min(2 * value_set.spent, self.work_units):
+            self.spend(value_set.size)
+            value_set.pieces = _trigrams(value_set.values)
+        if value_set.pieces is not None and check.piece and check.piece not in value_set.pieces:
             return False
-        looks = _PART * len(glob) * len(given.values) + check.passes * given.size // _LOOK_BYTES
-        self.spend(looks)
-        given.spent += looks
-        return any(fits(glob, value) for value in given.values)
+        work_units = _GLOB_PART_COST * len(glob) * len(value_set.values) + check.passes * value_set.size // _BYTES_PER_WORK_UNIT
+        self.spend(work_units)
+        value_set.spent += work_units
+        return any(glob_matches(glob, value) for value in value_set.values)
 
     def _values(self, source: int) -> _Values:
         if source == _HEADER:
@@ -179,7 +179,7 @@ class RequestValues:
         for line in self._lines:
             # The first byte rules out most lines, and a lookup takes 500 instructions.
             if self._names.begins[line[0]] and (name := LINE_NAMES[line]) in self._names.all:
-                self.spend(_PAIR)
+                self.spend(_PAIR_COST)
                 _add(found, name, line.partition(b":")[2].strip(b" \t"))
         return found
 
@@ -187,7 +187,7 @@ class RequestValues:
         found: _Values = {}
         for line in self._lines:
             if line[:7].lower() == b"cookie:":
-                self.spend(_PAIR * (1 + line.count(b";")))
+                self.spend(_PAIR_COST * (1 + line.count(b";")))
                 for pair in line[7:].split(b";"):
                     name, equals, value = pair.strip(b" \t").partition(b"=")
                     if equals and name in self._names.all:
@@ -197,26 +197,26 @@ class RequestValues:
     def _read_query(self) -> _Values:
         found: _Values = {}
         query = self._text
-        self.spend(_PAIR * query.count(b"&") + _ESCAPE * query.count(b"%"))
+        self.spend(_PAIR_COST * query.count(b"&") + _ESCAPE_COST * query.count(b"%"))
         for pair in query.replace(b"+", b" ").split(b"&"):
             if pair:
                 name, _, value = pair.partition(b"=")
                 name = decoded(name)
                 if name in self._names.all:
-                    self.spend(_PAIR)
+                    self.spend(_PAIR_COST)
                     _add(found, name, decoded(value))
         return found
 
 
 def _add(found: _Values, name: bytes, value: bytes) -> None:
-    given = found.get(name)
-    if given is None:
-        given = found[name] = _Given()
-    given.values.add(value)
-    given.size += len(value)
+    value_set = found.get(name)
+    if value_set is None:
+        value_set = found[name] = _ValueSet()
+    value_set.values.add(value)
+    value_set.size += len(value)
 
 
-_ENDLESS: Final = 1 << 60
+_UNLIMITED: Final = 1 << 60
 _STEP_BYTES: Final = 128
 """The number of bytes around a variable that can be compared in one step."""
 
@@ -233,7 +233,7 @@ class Row:
         clients: the match's client networks, None for any.
     """
 
-    __slots__ = ("checks", "clients", "guards", "host", "match", "methods", "place", "route", "sni")
+    __slots__ = ("checks", "clients", "guards", "host", "match", "methods", "position", "route", "sni")
 
     def __init__(
         self,
@@ -245,7 +245,7 @@ class Row:
         checks: list[Check],
         clients: Networks | None,
     ) -> None:
-        self.place = 0
+        self.position = 0
         self.route = route
         self.match = match
         self.host = host
@@ -256,7 +256,7 @@ class Row:
         self.methods = match.methods or None
 
 
-class _Around:
+class _AffixGroup:
     """Branches for variable segments that share the same prefix and suffix lengths."""
 
     __slots__ = ("after", "before", "branches")
@@ -277,16 +277,16 @@ class _Branch:
         exact, prefixes: the matches whose path ends here, by hostname.
     """
 
-    __slots__ = ("bare", "literals", "prefixes", "variables", "wholes")
+    __slots__ = ("bare", "literals", "prefixes", "variables", "exact")
 
     def __init__(self) -> None:
         self.literals: dict[bytes, _Branch] = {}
         self.bare: _Branch | None = None
-        self.variables: dict[tuple[int, int], _Around] = {}
-        self.wholes: dict[bytes, list[Row]] = {}
+        self.variables: dict[tuple[int, int], _AffixGroup] = {}
+        self.exact: dict[bytes, list[Row]] = {}
         self.prefixes: dict[bytes, list[Row]] = {}
 
-    def next(self, segment: bytes) -> "_Branch":
+    def child(self, segment: bytes) -> "_Branch":
         """Return the child branch for a pattern segment, creating it if necessary."""
         before, variable, after = segment.partition(VARIABLE)
         if not variable:
@@ -295,8 +295,8 @@ class _Branch:
             self.bare = self.bare or _Branch()
             return self.bare
         sizes = len(before), len(after)
-        alike = self.variables.setdefault(sizes, _Around(*sizes))
-        return alike.branches.setdefault(before + after, _Branch())
+        group = self.variables.setdefault(sizes, _AffixGroup(*sizes))
+        return group.branches.setdefault(before + after, _Branch())
 
 
 class RouteIndex:
@@ -307,12 +307,12 @@ class RouteIndex:
         for row in rows:
             path, branch = row.match.path, self._root
             for segment in folded(path.segments) if fold else path.segments:
-                branch = branch.next(segment)
-            ends = branch.wholes if path.whole else branch.prefixes
+                branch = branch.child(segment)
+            ends = branch.exact if path.exact else branch.prefixes
             ends.setdefault(row.host, []).append(row)
 
-    def ends(
-        self, path: Segments, most: int = _ENDLESS
+    def find_rows(
+        self, path: Segments, max_steps: int = _UNLIMITED
     ) -> tuple[list[dict[bytes, list[Row]]], int]:
         """Return sorted lists of the rows that match a path, and the number of steps taken.
 
@@ -326,7 +326,7 @@ class RouteIndex:
             following: list[_Branch] = []
             for branch in branches:
                 steps += 1 + 2 * len(branch.variables)
-                if steps > most:
+                if steps > max_steps:
                     return found, steps
                 if len(branch.prefixes):
                     found.append(branch.prefixes)
@@ -337,40 +337,40 @@ class RouteIndex:
                     following.append(child)
                 if not len(branch.variables):
                     continue
-                for alike in branch.variables.values():
-                    before, after = alike.before, alike.after
+                for group in branch.variables.values():
+                    before, after = group.before, group.after
                     if size > before + after:
                         steps += (before + after) // _STEP_BYTES
-                        child = alike.branches.get(segment[:before] + segment[size - after :])
+                        child = group.branches.get(segment[:before] + segment[size - after :])
                         if child is not None:
                             following.append(child)
             branches = following
             if not branches:
                 break
         for branch in branches:
-            if len(branch.wholes):
-                found.append(branch.wholes)
+            if len(branch.exact):
+                found.append(branch.exact)
             if len(branch.prefixes):
                 found.append(branch.prefixes)
         return found, steps + len(branches)
 
 
-def hosts_above(name: bytes) -> list[bytes]:
+def hostname_keys(name: bytes) -> list[bytes]:
     """Return the index keys that match a hostname or cover a wildcard."""
     found = [b"", name]
-    place = name.find(b".", 1)
-    while place >= 0:
-        found.append(name[place:])
-        place = name.find(b".", place + 1)
+    position = name.find(b".", 1)
+    while position >= 0:
+        found.append(name[position:])
+        position = name.find(b".", position + 1)
     return found
 
 
-def in_order(routes: Iterable[Route]) -> list[Row]:
+def ranked_rows(routes: Iterable[Route]) -> list[Row]:
     """Return one row per match, hostname and SNI name, in precedence order (15.5)."""
     rows = list(_rows(routes))
     rows.sort(key=_rank)
-    for place, row in enumerate(rows):
-        row.place = place
+    for position, row in enumerate(rows):
+        row.position = position
     return rows
 
 
@@ -401,7 +401,7 @@ def _rank(row: Row) -> _Rank:
     """Return a row's sort key. Document order breaks ties."""
     match = row.match
     path = [_segment_rank(segment) for segment in match.path.segments]
-    path.append((2, 0) if match.path.whole else (3, 0))
+    path.append((2, 0) if match.path.exact else (3, 0))
     named = len(match.headers) + len(match.cookies)
     return (
         -row.route.priority,

@@ -4,11 +4,11 @@ from functools import lru_cache
 from ipaddress import ip_network
 from typing import Final
 
-from smartgw.base.client_ip import ip_of
-from smartgw.routing.rules.form import RulesForm
+from smartgw.base.client_ip import parse_client_ip
+from smartgw.routing.rules.form import FieldReader
 
 MAX_NETWORKS: Final = 1_000
-_MAX_KNOWN: Final = 4_096
+_ADDRESS_CACHE_SIZE: Final = 4_096
 """Number of parsed client addresses to cache, shared by all plugins."""
 
 
@@ -18,17 +18,17 @@ class Networks:
     def __init__(self) -> None:
         self._by_length: dict[tuple[int, int], dict[int, bool]] = {}
 
-    def read(self, settings: RulesForm, member: str, *, allowed: bool) -> bool:
+    def read(self, settings: FieldReader, field_name: str, *, allowed: bool) -> bool:
         """Add the networks listed in a field. Return whether there are any."""
-        texts = settings.texts(member, MAX_NETWORKS)
+        texts = settings.texts(field_name, MAX_NETWORKS)
         for pointer, text in texts:
             try:
                 consistent = self.add(text, allowed=allowed)
             except ValueError as error:
-                settings.fault(pointer, f"must be a network, such as 192.0.2.0/24: {error}")
+                settings.add_error(pointer, f"must be a network, such as 192.0.2.0/24: {error}")
                 continue
             if not consistent:
-                settings.fault(pointer, f"{text} is both allowed and denied: write it once")
+                settings.add_error(pointer, f"{text} is both allowed and denied: write it once")
         return bool(texts)
 
     def add(self, text: str, *, allowed: bool) -> bool:
@@ -51,17 +51,17 @@ class Networks:
 
     def find(self, client: str) -> bool | None:
         """Return whether the longest matching prefix is allowed, or None if none matches."""
-        version, number = _number_of(client)
-        for (its_version, host_bits), numbers in self._by_length.items():
-            if its_version == version:
+        version, number = _parse_address(client)
+        for (network_version, host_bits), numbers in self._by_length.items():
+            if network_version == version:
                 allowed = numbers.get(number >> host_bits)
                 if allowed is not None:
                     return allowed
         return None
 
 
-@lru_cache(_MAX_KNOWN)
-def _number_of(client: str) -> tuple[int, int]:
+@lru_cache(_ADDRESS_CACHE_SIZE)
+def _parse_address(client: str) -> tuple[int, int]:
     """Return an address's IP version and integer value, or zeros if it is invalid."""
-    ip = ip_of(client)
+    ip = parse_client_ip(client)
     return (0, 0) if ip is None else (ip.version, int(ip))

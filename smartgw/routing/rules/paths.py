@@ -18,7 +18,7 @@ _DOT: Final = 46
 _SLASH: Final = 47
 _SEMICOLON: Final = 59
 _BACKSLASH: Final = 92
-_ODD: Final = bytes(
+_AMBIGUOUS_BYTES: Final = bytes(
     [byte in b"%\\;" or bytes([byte]).isupper() or byte > 127 for byte in range(256)]
 )
 _ESCAPES: Final = {(a + b).encode(): bytes.fromhex(a + b) for a in hexdigits for b in hexdigits}
@@ -43,7 +43,7 @@ class PathPattern:
 
     segments: Segments = ()
     names: tuple[str, ...] = ()
-    whole: bool = False
+    exact: bool = False
 
 
 def decoded(text: bytes) -> bytes:
@@ -61,15 +61,15 @@ def decoded(text: bytes) -> bytes:
 def is_plain(path: bytes) -> bool:
     """Return whether a raw path is unambiguous, lowercase and free of dot segments."""
     before = 0
-    for place in range(len(path)):
-        byte = path[place]
-        if _ODD[byte] or (before == _SLASH and byte in (_SLASH, _DOT)):
+    for index in range(len(path)):
+        byte = path[index]
+        if _AMBIGUOUS_BYTES[byte] or (before == _SLASH and byte in (_SLASH, _DOT)):
             return False
         before = byte
     return before != _SLASH or len(path) == 1
 
 
-def work_of(path: bytes) -> int:
+def parsing_cost(path: bytes) -> int:
     """Return the work units needed to split and decode a raw path."""
     return 2 * path.count(_SLASH) + 4 * path.count(_PERCENT)
 
@@ -82,14 +82,14 @@ def segments_of(path: bytes) -> Segments:
     return tuple(parts)
 
 
-def behind(path: bytes, count: int) -> bytes:
+def path_after(path: bytes, count: int) -> bytes:
     """Return the raw rest of a path after `count` segments: empty, or from the next slash on."""
-    place = 0
+    index = 0
     for _ in range(count):
-        place = path.find(b"/", place + 1)
-        if place < 0:
+        index = path.find(b"/", index + 1)
+        if index < 0:
             return b""
-    return path[place:]
+    return path[index:]
 
 
 def has_dots(segments: Segments) -> bool:
@@ -114,11 +114,11 @@ def may_have_dots(path: bytes) -> bool:
     """Return whether a lenient host could find a dot segment in a raw path."""
     if b"/." not in path and _PERCENT not in path and _BACKSLASH not in path:
         return False
-    ways, _ = readings(path, slashed=False)
-    return ways is None or any([has_dots(way) for way in ways])
+    variants, _ = interpretations(path, slashed=False)
+    return variants is None or any([has_dots(variant) for variant in variants])
 
 
-def readings(raw: bytes, *, slashed: bool) -> tuple[list[Segments] | None, int]:
+def interpretations(raw: bytes, *, slashed: bool) -> tuple[list[Segments] | None, int]:
     """Return all interpretations of a raw path and the work units spent.
 
     The exact interpretation comes first, and case folding is not included. A host may apply the
@@ -129,21 +129,21 @@ def readings(raw: bytes, *, slashed: bool) -> tuple[list[Segments] | None, int]:
         slashed: also try adding a trailing slash, because some pattern ends with one.
     """
     spellings = _before_decoding(raw)
-    work = len(spellings) * work_of(raw)
+    work = len(spellings) * parsing_cost(raw)
     if work > MAX_WORK:
         return None, 0
     found = {segments_of(spelling): None for spelling in spellings}
-    left = list(found)
-    while left:
-        path = left.pop()
-        whole = b" ".join(path)
-        work += 50 + 10 * len(path) + len(whole) // 4 + work_of(whole) + 2 * whole.count(_BACKSLASH)
+    pending = list(found)
+    while pending:
+        path = pending.pop()
+        joined = b" ".join(path)
+        work += 50 + 10 * len(path) + len(joined) // 4 + parsing_cost(joined) + 2 * joined.count(_BACKSLASH)
         if work > MAX_WORK:
             return None, work
-        for following in _read_on(path, whole, slashed):
+        for following in _next_variants(path, joined, slashed):
             if following not in found:
                 found[following] = None
-                left.append(following)
+                pending.append(following)
     return list(found), work
 
 
@@ -159,18 +159,18 @@ def _before_decoding(raw: bytes) -> list[bytes]:
     return found
 
 
-def _read_on(path: Segments, whole: bytes, slashed: bool) -> list[Segments]:
+def _next_variants(path: Segments, joined: bytes, slashed: bool) -> list[Segments]:
     """Return the result of each normalization step that a lenient host could apply next."""
     found: list[Segments] = []
-    if _PERCENT in whole:
+    if _PERCENT in joined:
         found.append(tuple([decoded(segment) for segment in path]))
     for slash in (b"/", b"\\"):
-        if slash[0] in whole:
+        if slash[0] in joined:
             found.append(tuple([part for segment in path for part in segment.split(slash)]))
-    if _SEMICOLON in whole:
+    if _SEMICOLON in joined:
         found.append(tuple([segment.partition(b";")[0] for segment in path]))
-    if _END.search(whole):
-        found.append(_ended(path))
+    if _END.search(joined):
+        found.append(_truncated(path))
     if len(path) > 1 and not path[0]:
         # As a URL, `//x/a` is the path `/a` at the host x (RFC 3986 4.2).
         found.append(path[2:] or (b"",) if path[1] else path[1:])
@@ -184,8 +184,8 @@ def _read_on(path: Segments, whole: bytes, slashed: bool) -> list[Segments]:
     return found
 
 
-def _ended(path: Segments) -> Segments:
+def _truncated(path: Segments) -> Segments:
     """Truncate a path at the first character that some hosts treat as a terminator."""
     ends = [_END.search(segment) for segment in path]
-    place = next(place for place, end in enumerate(ends) if end is not None)
-    return (*path[:place], _END.split(path[place], maxsplit=1)[0])
+    index = next(index for index, end in enumerate(ends) if end is not None)
+    return (*path[:index], _END.split(path[index], maxsplit=1)[0])

@@ -7,29 +7,29 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from typing import Final, TypeVar
 
-from smartgw.base.client_ip import ip_of
+from smartgw.base.client_ip import parse_client_ip
 from smartgw.routing.rules.document import (
     HOSTS,
     Criterion,
-    OtherApp,
-    OtherUrls,
+    AppUpstream,
+    UrlUpstream,
     ReadPlugin,
     Route,
     RouteMatch,
     Rules,
-    RulesFault,
+    RulesViolation,
     RulesRefused,
-    SomeHosts,
+    HostSubset,
     Upstream,
     UpstreamUrl,
-    glob_of,
+    parse_glob,
 )
-from smartgw.routing.rules.form import RulesForm, is_text, read_pattern, shown
+from smartgw.routing.rules.form import FieldReader, is_text, read_pattern, format_value
 from smartgw.routing.rules.networks import MAX_NETWORKS
 from smartgw.routing.rules.paths import PathPattern, has_dots, segments_of
 from smartgw.routing.rules.plugin_entry import PluginEntry
-from smartgw_hosts.http.syntax import is_token, name_as_read
-from smartgw_hosts.protocol.ids import APP_ID_BYTES, check_app_id
+from smartgw_hosts.http.syntax import is_token, normalize_header_name
+from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES, check_app_id
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header, read_pinned_key
 
 MAX_URLS: Final = 100
@@ -49,7 +49,7 @@ _CERTIFICATES = re.compile(
 _T = TypeVar("_T")
 
 
-def read_upstream(form: RulesForm, label: Callable[[str], str]) -> Upstream | None:
+def read_upstream(form: FieldReader, label: Callable[[str], str]) -> Upstream | None:
     """Parse an upstream, or return None if it is invalid. Errors are recorded in `form`.
 
     `label` normalizes one hostname label to the form used in requests.
@@ -59,14 +59,14 @@ def read_upstream(form: RulesForm, label: Callable[[str], str]) -> Upstream | No
         form.refuse("", f"must have one of {', '.join(_KINDS)}")
         return None
     if "hosts" in form:
-        some = form.form("hosts")
-        texts = [some.text(name, _MAX_PATTERN, "*") for name in ("version", "region")]
-        some.end()
-        version, region = [None if text == "*" else glob_of(text) for text in texts]
-        found = SomeHosts(version, region)
+        selector = form.form("hosts")
+        texts = [selector.text(name, _MAX_PATTERN, "*") for name in ("version", "region")]
+        selector.end()
+        version, region = [None if text == "*" else parse_glob(text) for text in texts]
+        found = HostSubset(version, region)
     elif "app" in form:
         try:
-            found = OtherApp(check_app_id(form.text("app", APP_ID_BYTES)))
+            found = AppUpstream(check_app_id(form.text("app", MAX_APP_ID_BYTES)))
         except ValueError as error:
             form.refuse("app", f"{error}; expected an app id")
     else:
@@ -75,18 +75,18 @@ def read_upstream(form: RulesForm, label: Callable[[str], str]) -> Upstream | No
     return found
 
 
-def _urls(form: RulesForm, label: Callable[[str], str]) -> OtherUrls:
+def _urls(form: FieldReader, label: Callable[[str], str]) -> UrlUpstream:
     urls: list[UpstreamUrl] = []
     for pointer, text in form.texts("urls", MAX_URLS):
         try:
             urls.append(_url(text, label))
         except ValueError as error:
-            form.fault(pointer, str(error))
+            form.add_error(pointer, str(error))
     if "key" in form and "ca" in form:
         form.refuse("ca", "cannot be used with key, which replaces certificate verification")
     if "ca" in form and urls and not any(url.https for url in urls):
         form.refuse("ca", "needs an https URL")
-    return OtherUrls(
+    return UrlUpstream(
         tuple(urls),
         key=_option(form, "key", read_pinned_key),
         check=_option(form, "check", read_check_path),
@@ -96,7 +96,7 @@ def _urls(form: RulesForm, label: Callable[[str], str]) -> OtherUrls:
 
 
 def _option(
-    form: RulesForm, name: str, parse: Callable[[str], _T], max_length: int = _MAX_TEXT
+    form: FieldReader, name: str, parse: Callable[[str], _T], max_length: int = _MAX_TEXT
 ) -> _T | None:
     """Parse an optional field, recording errors in `form`."""
     text = form.text(name, max_length, "")
@@ -158,9 +158,9 @@ MAX_WEIGHT: Final = 1_000_000
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}\Z")
 _METHOD = re.compile(r"[A-Z][A-Z0-9_-]{0,31}\Z")
-_ALL = RouteMatch(PathPattern())
-_OWN_HOSTS = ((HOSTS, 1),)
-_OF_A_MATCH = (
+_MATCH_ALL = RouteMatch(PathPattern())
+_DEFAULT_TARGET = ((HOSTS, 1),)
+_MATCH_FIELDS = (
     "path",
     "prefix",
     "methods",
@@ -173,7 +173,7 @@ _OF_A_MATCH = (
 )
 _NEVER_IN_HEADER = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]|\A[ \t]|[ \t]\Z")
 _NEVER_IN_COOKIE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f;]|[ \t]\Z")
-_FOREIGN_VALUE = re.compile(r"\^|\(\?|\.[*+]|~[ *^]|\{[A-Za-z_][\w.-]*\}\Z")
+_UNSUPPORTED_SYNTAX = re.compile(r"\^|\(\?|\.[*+]|~[ *^]|\{[A-Za-z_][\w.-]*\}\Z")
 """The start of a regular expression, or a placeholder."""
 
 
@@ -196,43 +196,43 @@ class Readers:
 
 def read_rules(value: object, readers: Readers) -> Rules:
     """Parse rules from a JSON value. Raises `RulesRefused` with every error found."""
-    faults: list[RulesFault] = []
-    form = RulesForm(value, "", faults)
-    members = form.form("upstreams")
+    faults: list[RulesViolation] = []
+    form = FieldReader(value, "", faults)
+    upstream_fields = form.form("upstreams")
     upstreams: list[tuple[str, Upstream]] = []
-    for name in members:
-        _check_name(members, members.pointer_of(name), name)
-        upstream = read_upstream(members.form(name), readers.label)
+    for name in upstream_fields:
+        _check_name(upstream_fields, upstream_fields.pointer_of(name), name)
+        upstream = read_upstream(upstream_fields.form(name), readers.label)
         if upstream is not None:
             upstreams.append((name, upstream))
-    if HOSTS in members:
-        members.refuse(
+    if HOSTS in upstream_fields:
+        upstream_fields.refuse(
             HOSTS, "is the built-in upstream for all of the app's hosts; choose another name"
         )
-    reader = _RouteReader(readers, {HOSTS, *members})
+    reader = _RouteReader(readers, {HOSTS, *upstream_fields})
     entries = form.entries("routes", MAX_ROUTES, 0)
-    routes = [reader.route(RulesForm(entry, pointer, faults)) for pointer, entry in entries]
+    routes = [reader.route(FieldReader(entry, pointer, faults)) for pointer, entry in entries]
     plugins = read_plugins(form, readers.plugin)
     literal = form.flag("literal_paths")
     form.end()
     if not faults:
         # Skipped after errors, because an invalid pattern could look like a duplicate.
-        _refuse_twins(form, routes)
+        _reject_duplicates(form, routes)
     if faults:
         raise RulesRefused(*faults)
     return Rules(tuple(routes), tuple(upstreams), plugins, literal)
 
 
 def read_plugins(
-    form: RulesForm, read: ReadPlugin, variables: frozenset[str] = frozenset(), least: int = 0
+    form: FieldReader, read: ReadPlugin, variables: frozenset[str] = frozenset(), minimum: int = 0
 ) -> tuple[PluginEntry, ...]:
     """Parse the `plugins` field."""
     found: list[PluginEntry] = []
-    for pointer, entry in form.entries("plugins", MAX_PLUGINS, least):
+    for pointer, entry in form.entries("plugins", MAX_PLUGINS, minimum):
         try:
             found.append(read(entry, pointer, variables))
-        except RulesRefused as refused:
-            form.faults += refused.faults
+        except RulesRefused as error:
+            form.errors += error.faults
     return tuple(found)
 
 
@@ -243,23 +243,23 @@ class _RouteReader:
         self._readers = readers
         self._upstreams = upstreams
 
-    def route(self, form: RulesForm) -> Route:
+    def route(self, form: FieldReader) -> Route:
         name = form.value("name")
         if "name" in form:
             _check_name(form, form.pointer_of("name"), name)
         else:
             form.refuse("", "has no name; add a name, such as api")
         entries = form.entries("match", MAX_MATCHES)
-        matches = [self._match(RulesForm(entry, place, form.faults)) for place, entry in entries]
+        matches = [self._match(FieldReader(entry, pointer, form.errors)) for pointer, entry in entries]
         variables = [frozenset(match.path.names) for match in matches] or [frozenset()]
         preserve = form.flag("preserve_host")
-        for member in _OF_A_MATCH:
-            if member in form:
-                form.value(member)
-                form.refuse(member, f'belongs in match; use match: [{{"{member}": ...}}]')
+        for field_name in _MATCH_FIELDS:
+            if field_name in form:
+                form.value(field_name)
+                form.refuse(field_name, f'belongs in match; use match: [{{"{field_name}": ...}}]')
         route = Route(
             name=name if isinstance(name, str) else "",
-            matches=tuple(matches) or (_ALL,),
+            matches=tuple(matches) or (_MATCH_ALL,),
             priority=form.number("priority", -MAX_PRIORITY, MAX_PRIORITY, 0),
             to=self._to(form),
             strip_path=form.flag("strip_path"),
@@ -269,28 +269,28 @@ class _RouteReader:
         form.end()
         return route
 
-    def _to(self, form: RulesForm) -> tuple[tuple[str, int], ...]:
+    def _to(self, form: FieldReader) -> tuple[tuple[str, int], ...]:
         value = form.value("to")
         if "to" not in form:
-            return _OWN_HOSTS
-        wanted = 'use an upstream name or weights such as {"hosts": 95, "v2": 5}'
+            return _DEFAULT_TARGET
+        hint = 'use an upstream name or weights such as {"hosts": 95, "v2": 5}'
         if not isinstance(value, str | dict):
-            form.refuse("to", f"{shown(value)} is not an upstream; {wanted}")
-            return _OWN_HOSTS
+            form.refuse("to", f"{format_value(value)} is not an upstream; {hint}")
+            return _DEFAULT_TARGET
         names = [value] if isinstance(value, str) else [*value]
         for name in names:
             if name not in self._upstreams:
                 known = ", ".join(sorted(self._upstreams)[:20])
-                form.refuse("to", f"there is no upstream {shown(name)}; use one of: {known}")
+                form.refuse("to", f"there is no upstream {format_value(name)}; use one of: {known}")
         if isinstance(value, str):
             return ((value, 1),)
         shares = form.form("to")
         weights = [(name, shares.number(name, 0, MAX_WEIGHT)) for name in shares]
         if not any(value.values()):
-            form.refuse("to", f"needs at least one weight above 0; {wanted}")
+            form.refuse("to", f"needs at least one weight above 0; {hint}")
         return tuple(weights)
 
-    def _match(self, form: RulesForm) -> RouteMatch:
+    def _match(self, form: FieldReader) -> RouteMatch:
         path = PathPattern()
         if "path" in form and "prefix" in form:
             form.refuse("", "has both a path and a prefix; use only one")
@@ -311,115 +311,115 @@ class _RouteReader:
         form.end()
         return match
 
-    def _hostnames(self, form: RulesForm, member: str) -> tuple[bytes, ...]:
+    def _hostnames(self, form: FieldReader, field_name: str) -> tuple[bytes, ...]:
         found: dict[bytes, None] = {}
-        for pointer, text in form.texts(member, MAX_NAMES):
+        for pointer, text in form.texts(field_name, MAX_NAMES):
             name = text.removeprefix("*.")
             try:
                 labels = [self._readers.label(label) for label in name.removesuffix(".").split(".")]
             except ValueError as error:
-                form.fault(
+                form.add_error(
                     pointer, f"{error}; use a hostname such as shop.example.com or *.example.com"
                 )
             else:
                 found[".".join(labels if name == text else ["", *labels]).encode()] = None
         return tuple(found)
 
-    def _headers(self, form: RulesForm) -> tuple[Criterion, ...]:
+    def _headers(self, form: FieldReader) -> tuple[Criterion, ...]:
         found = _criteria(form, "headers", self._readers.strict)
         for criterion in found:
             if not self._readers.passes(criterion.name):
                 name = criterion.name.decode()
                 pointer = f"{form.pointer_of('headers')}/{name}"
-                form.fault(
+                form.add_error(
                     pointer, "is removed or replaced by the gateway; match on another header"
                 )
-        found = tuple([replace(one, name=name_as_read(one.name)) for one in found])
-        absent = {one.name for one in found if one.value is None}
-        if self._readers.strict and any(one.value and one.name in absent for one in found):
+        found = tuple([replace(entry, name=normalize_header_name(entry.name)) for entry in found])
+        absent = {entry.name for entry in found if entry.value is None}
+        if self._readers.strict and any(entry.value and entry.name in absent for entry in found):
             form.refuse("headers", "can never match: one header must be both present and absent")
         return found
 
 
-def _criteria(form: RulesForm, member: str, strict: bool) -> tuple[Criterion, ...]:
+def _criteria(form: FieldReader, field_name: str, strict: bool) -> tuple[Criterion, ...]:
     """Return the names and values of `headers`, `cookies` or `query`."""
-    wanted = form.form(member)
-    if form.value(member) == {}:
-        form.refuse(member, 'is empty; add an entry such as {"beta": "1"}, or remove it')
+    criteria = form.form(field_name)
+    if form.value(field_name) == {}:
+        form.refuse(field_name, 'is empty; add an entry such as {"beta": "1"}, or remove it')
     found: list[Criterion] = []
-    for name in wanted:
-        value = wanted.value(name)
-        if not is_text(name, MAX_BYTES) or (member != "query" and not is_token(name.encode())):
-            wanted.refuse(name, "is not a valid name; use letters, digits and hyphens")
-        elif strict and (mistake := _mistake_in(member, name, value)):
-            wanted.refuse(name, mistake)
+    for name in criteria:
+        value = criteria.value(name)
+        if not is_text(name, MAX_BYTES) or (field_name != "query" and not is_token(name.encode())):
+            criteria.refuse(name, "is not a valid name; use letters, digits and hyphens")
+        elif strict and (mistake := _criterion_error(field_name, name, value)):
+            criteria.refuse(name, mistake)
         elif value is None or value is False:  # TOML has no null
             found.append(Criterion(name.encode(), None))
         elif isinstance(value, str) and is_text(value, MAX_BYTES):
-            found.append(Criterion(name.encode(), glob_of(value)))
+            found.append(Criterion(name.encode(), parse_glob(value)))
         else:
-            wanted.refuse(
+            criteria.refuse(
                 name,
-                f"{shown(value)} is not a string; use a string, or null to require its absence",
+                f"{format_value(value)} is not a string; use a string, or null to require its absence",
             )
     return tuple(found)
 
 
-def _mistake_in(member: str, name: str, value: object) -> str:
+def _criterion_error(field_name: str, name: str, value: object) -> str:
     """Return why a criterion cannot mean what its author intended, or an empty string."""
     if "*" in name or name.startswith("^"):
         return "name patterns are not supported in a match; write the full name"
     if not isinstance(value, str):
         return ""
-    if member == "headers" and _NEVER_IN_HEADER.search(value):
+    if field_name == "headers" and _NEVER_IN_HEADER.search(value):
         return (
             "can never match: a header value has no line breaks, control characters or "
             "surrounding spaces; remove them"
         )
-    if member == "cookies" and _NEVER_IN_COOKIE.search(value):
+    if field_name == "cookies" and _NEVER_IN_COOKIE.search(value):
         return (
             "can never match: a cookie value has no semicolons, line breaks, control characters "
             "or trailing spaces; remove them"
         )
-    if _FOREIGN_VALUE.match(value):
+    if _UNSUPPORTED_SYNTAX.match(value):
         return "regular expressions and placeholders are not supported here; use * for any text"
     return ""
 
 
-def _clients(form: RulesForm) -> tuple[str, ...]:
+def _clients(form: FieldReader) -> tuple[str, ...]:
     """Return the networks of `clients` in canonical form."""
     found: dict[str, None] = {}
     for pointer, text in form.texts("clients", MAX_NETWORKS):
         try:
             network = ip_network(text)
         except ValueError as error:
-            form.fault(pointer, f"must be an address or a network, such as 192.0.2.0/24: {error}")
+            form.add_error(pointer, f"must be an address or a network, such as 192.0.2.0/24: {error}")
             continue
-        first = ip_of(str(network.network_address))
+        first = parse_client_ip(str(network.network_address))
         if first is not None and first.version != network.version and network.prefixlen >= 96:
-            form.fault(pointer, f"can never match; write it in IPv4 notation, such as {first}")
+            form.add_error(pointer, f"can never match; write it in IPv4 notation, such as {first}")
         found[str(network)] = None
     return tuple(found)
 
 
-def _methods(form: RulesForm) -> frozenset[bytes]:
+def _methods(form: FieldReader) -> frozenset[bytes]:
     found: set[bytes] = set()
     for pointer, name in form.texts("methods", MAX_METHODS):
         if name in ("CONNECT", "TRACE"):
-            form.fault(pointer, f"{name} never reaches an app; leave it out")
+            form.add_error(pointer, f"{name} never reaches an app; leave it out")
         elif not _METHOD.match(name):
-            form.fault(pointer, f"{shown(name)} is not an uppercase method name, such as GET")
+            form.add_error(pointer, f"{format_value(name)} is not an uppercase method name, such as GET")
         found.add(name.encode())
     return frozenset(found | {b"HEAD"}) if b"GET" in found else frozenset(found)
 
 
-def _check_name(form: RulesForm, pointer: str, name: object) -> None:
+def _check_name(form: FieldReader, pointer: str, name: object) -> None:
     if not isinstance(name, str) or not _NAME.match(name):
-        wanted = "1 to 63 characters from a-z, 0-9, - and _, such as api-v2"
-        form.fault(pointer, f"{shown(name)} is not a valid name; use {wanted}")
+        hint = "1 to 63 characters from a-z, 0-9, - and _, such as api-v2"
+        form.add_error(pointer, f"{format_value(name)} is not a valid name; use {hint}")
 
 
-def _refuse_twins(form: RulesForm, routes: Sequence[Route]) -> None:
+def _reject_duplicates(form: FieldReader, routes: Sequence[Route]) -> None:
     """Reject duplicate route names, and duplicate matches with the same priority."""
     names: set[str] = set()
     seen: dict[object, str] = {}
@@ -427,27 +427,27 @@ def _refuse_twins(form: RulesForm, routes: Sequence[Route]) -> None:
     for number, route in enumerate(routes):
         pointer = f"/routes/{number}"
         if route.name and route.name in names:
-            form.fault(f"{pointer}/name", f"another route is named {route.name}; rename one")
+            form.add_error(f"{pointer}/name", f"another route is named {route.name}; rename one")
         names.add(route.name)
         for index, match in enumerate(route.matches):
             rows += max(1, len(match.hosts)) * max(1, len(match.sni))
-            key = (route.priority, _plain(match))
+            key = (route.priority, _match_key(match))
             if key not in seen:
                 seen[key] = route.name
                 continue
-            form.fault(
-                pointer if match is _ALL else f"{pointer}/match/{index}",
+            form.add_error(
+                pointer if match is _MATCH_ALL else f"{pointer}/match/{index}",
                 (
                     f"route {route.name} matches the same requests as route {seen[key]}; remove "
                     "one of the matches, or give the routes different priorities"
                 ),
             )
     if rows > MAX_ROWS:
-        wanted = f"{MAX_ROWS}, counting each hostname and SNI name separately"
-        form.refuse("routes", f"have {rows} matches; the maximum is {wanted}")
+        hint = f"{MAX_ROWS}, counting each hostname and SNI name separately"
+        form.refuse("routes", f"have {rows} matches; the maximum is {hint}")
 
 
-def _plain(match: RouteMatch) -> object:
+def _match_key(match: RouteMatch) -> object:
     """Return a key that is equal for matches that select the same requests."""
     lists = (match.hosts, match.sni, match.headers, match.cookies, match.query, match.clients)
-    return (match.path.segments, match.path.whole, match.methods, *map(frozenset, lists))
+    return (match.path.segments, match.path.exact, match.methods, *map(frozenset, lists))

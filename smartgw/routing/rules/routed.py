@@ -56,13 +56,13 @@ class PluginResponse:
         "encoder",
         "end",
         "head",
-        "left",
+        "remaining",
         "length",
         "lines",
         "parts",
         "reason",
         "status",
-        "told",
+        "io_result",
     )
 
     def __init__(
@@ -70,20 +70,20 @@ class PluginResponse:
         status: int,
         lines: list[bytes],
         length: int,
-        left: int,
+        remaining: int,
         reason: Reason | None = None,
         body: bytes | None = None,
     ) -> None:
         self.status = status
         self.lines = lines
         self.length = length
-        self.left = left
+        self.remaining = remaining
         self.reason = reason
         self.body = body
         self.encoder: Encoder | None = None
         self.head: ResponseHead | None = None
         self.close = False
-        self.told: object = None
+        self.io_result: object = None
         self.parts: list[bytes] = []
         self.done = False
         self.end: tuple[list[bytes], frozenset[bytes]] | None = None
@@ -185,17 +185,17 @@ class Routed:
         "guarded",
         "guarded_in_response",
         "held",
-        "left",
+        "fallbacks",
         "login_failed",
-        "most",
+        "max_body_bytes",
         "next_plugin",
         "operation",
         "plugins",
         "public_cors",
         "received",
-        "seconds",
+        "timeout",
         "target",
-        "told",
+        "io_result",
         "upstream",
         "user",
         "withheld",
@@ -207,16 +207,16 @@ class Routed:
         self.allow: tuple[bytes, ...] = ()
         self.next_plugin = 0
         self.upstream = ""
-        self.left: list[str] = []
+        self.fallbacks: list[str] = []
         self.caller: bytes | None = None
         self.target: bytes | None = None
         self.received: RequestHead | None = None
-        self.seconds: int | None = None
-        self.most: int | None = None
+        self.timeout: int | None = None
+        self.max_body_bytes: int | None = None
         self.added: list[bytes] = []
         self.answer: PluginAnswer | None = None
         self.encoder: Encoder | None = None
-        self.told: object = None
+        self.io_result: object = None
         self.held: PluginResponse | None = None
         self.deployed: DeployedCall | None = None
         self.guarded: tuple[Container[bytes], ...] = ()

@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.routing.rules.document import HOSTS, MAX_WITHOUT, Route, RouteMatch, Rules, SomeHosts
+from smartgw.routing.rules.document import HOSTS, MAX_EXCLUDED_UPSTREAMS, Route, RouteMatch, Rules, HostSubset
 from smartgw.routing.rules.index import (
-    AskedNames,
+    ReferencedNames,
     RequestValues,
     RouteIndex,
     Row,
-    TooManyLooksError,
-    choose_pieces,
-    hosts_above,
-    in_order,
+    MatchBudgetExceededError,
+    choose_trigrams,
+    hostname_keys,
+    ranked_rows,
 )
 from smartgw.routing.rules.paths import (
     VARIABLE,
@@ -26,15 +26,15 @@ from smartgw.routing.rules.paths import (
     folded,
     has_dots,
     is_plain,
-    readings,
+    interpretations,
     segments_of,
-    work_of,
+    parsing_cost,
 )
 
 _ANY_HOST: Final = [b""]
-_Ends = dict[bytes, list[Row]]
+_RowsByHost = dict[bytes, list[Row]]
 """The rows that match a path, by hostname."""
-_STEP: Final = 4
+_STEP_COST: Final = 4
 """Work units per step in the index."""
 
 
@@ -55,7 +55,7 @@ class FoundRoute:
 
 
 @dataclass(frozen=True)
-class Missing:
+class RouteMiss:
     """Why a request matched no route.
 
     Attributes:
@@ -66,7 +66,7 @@ class Missing:
     allow: tuple[bytes, ...] = ()
 
 
-class _Asked:
+class _RouteLookup:
     """The state of a route lookup for one request.
 
     Attributes:
@@ -91,32 +91,32 @@ class _Asked:
         self.values = values
         self.allow: set[bytes] | None = None
 
-    def fitting(self, index: RouteIndex, path: Segments) -> list[_Ends]:
+    def candidates(self, index: RouteIndex, path: Segments) -> list[_RowsByHost]:
         """Return the rows that match a path; with variables, there may be thousands."""
-        found, steps = index.ends(path, self.values.looks // _STEP)
-        self.values.spend(_STEP * steps + len(found) * (_STEP + len(self.hosts)))
+        found, steps = index.find_rows(path, self.values.work_units // _STEP_COST)
+        self.values.spend(_STEP_COST * steps + len(found) * (_STEP_COST + len(self.hosts)))
         return found
 
-    def first(self, fitting: list[_Ends]) -> Row | None:
+    def first(self, candidates: list[_RowsByHost]) -> Row | None:
         """Return the highest-precedence candidate row that matches the request."""
         best: Row | None = None
-        for ends in fitting:
+        for ends in candidates:
             for host in self.hosts:
                 rows = ends.get(host)
                 if rows is not None:
-                    best = self._better(rows, best)
+                    best = self._best_match(rows, best)
         return best
 
-    def _better(self, rows: list[Row], best: Row | None) -> Row | None:
+    def _best_match(self, rows: list[Row], best: Row | None) -> Row | None:
         for row in rows:
-            if best is not None and row.place > best.place:
+            if best is not None and row.position > best.position:
                 break
             self.values.spend(1)
             if self.snis is not None and row.sni not in self.snis:
                 continue
             clients = row.clients
             if clients is not None:
-                self.values.spend(_STEP + clients.lookups())
+                self.values.spend(_STEP_COST + clients.lookups())
                 if not clients.find(self.client):
                     continue
             methods = row.methods
@@ -124,7 +124,7 @@ class _Asked:
                 if self.values.meets(row.checks):
                     return row
             elif best is None and self.values.meets(row.checks):
-                self.values.spend(_STEP * len(methods))
+                self.values.spend(_STEP_COST * len(methods))
                 if self.allow is None:
                     self.allow = set()
                 self.allow.update(methods)
@@ -149,13 +149,13 @@ class RouteTable:
         self.readable = rules is not None
         self.rules = rules = rules or Rules()
         self.upstreams = dict(rules.upstreams)
-        self.others: dict[str, SomeHosts] = {}
+        self.others: dict[str, HostSubset] = {}
         for route in rules.routes:
             named = [self.upstreams.get(name) for name, _ in route.to]
-            some = [upstream for upstream in named if isinstance(upstream, SomeHosts)]
-            if some and HOSTS in dict(route.to):
-                self.others[route.name] = SomeHosts(without=tuple(some[:MAX_WITHOUT]))
-        self.rows = tuple(in_order(rules.routes))
+            subset = [upstream for upstream in named if isinstance(upstream, HostSubset)]
+            if subset and HOSTS in dict(route.to):
+                self.others[route.name] = HostSubset(without=tuple(subset[:MAX_EXCLUDED_UPSTREAMS]))
+        self.rows = tuple(ranked_rows(rules.routes))
         # Precomputed results for routes without path variables.
         self._found = [
             FoundRoute(row.route, row.match, {}, len(row.match.path.segments)) for row in self.rows
@@ -164,20 +164,20 @@ class RouteTable:
         self._snis = any(row.sni for row in self.rows)
         # The rows of a match share one list.
         lists = {id(row.checks): row.checks for row in self.rows}
-        checks = [check for some in lists.values() for check in some]
-        choose_pieces(checks)
-        self._names = AskedNames(checks)
+        checks = [check for subset in lists.values() for check in subset]
+        choose_trigrams(checks)
+        self._names = ReferencedNames(checks)
         self._literal = rules.literal_paths
         self.index = RouteIndex(self.rows, fold=False)
         paths = [match.path for route in rules.routes for match in route.matches]
         self._depth = max([len(path.segments) for path in paths], default=0)
         cased = any(folded(path.segments) != path.segments for path in paths)
-        self._slashed = any(path.whole and path.segments[-1:] == (b"",) for path in paths)
+        self._slashed = any(path.exact and path.segments[-1:] == (b"",) for path in paths)
         self._guards_differ = len({row.guards for row in self.rows}) > 1
         # Whether a host could interpret a path as belonging to a route with different guards.
         self._guarded = self._guards_differ and not rules.literal_paths
         self._folded = RouteIndex(self.rows, fold=True) if cased and self._guarded else self.index
-        self._always_odd = cased or self._slashed
+        self._always_ambiguous = cased or self._slashed
 
     def find(
         self,
@@ -187,7 +187,7 @@ class RouteTable:
         target: bytes,
         lines: Sequence[bytes],
         client: str = "",
-    ) -> FoundRoute | Missing:
+    ) -> FoundRoute | RouteMiss:
         """Return the request's route, or why it has none (HEADERS_TOO_LARGE if over budget).
 
         Args:
@@ -198,50 +198,50 @@ class RouteTable:
             client: the client's IP address, empty if it is unknown.
         """
         path, _, query = target.partition(b"?")
-        hosts = hosts_above(hostname) if self._hosts else _ANY_HOST
-        snis = set(hosts_above(sni)) if self._snis else None
-        asked = _Asked(method, hosts, snis, RequestValues(query, lines, self._names), client)
+        hosts = hostname_keys(hostname) if self._hosts else _ANY_HOST
+        snis = set(hostname_keys(sni)) if self._snis else None
+        lookup = _RouteLookup(method, hosts, snis, RequestValues(query, lines, self._names), client)
         try:
-            return self._find(path, asked)
-        except TooManyLooksError:
-            return Missing(Reason.HEADERS_TOO_LARGE)
+            return self._find(path, lookup)
+        except MatchBudgetExceededError:
+            return RouteMiss(Reason.HEADERS_TOO_LARGE)
 
-    def _find(self, path: bytes, asked: _Asked) -> FoundRoute | Missing:
-        method, plain = asked.method, is_plain(path)
-        ways: list[Segments] | None = None
-        if self._literal or (plain and not (self._guarded and self._always_odd)):
-            asked.values.spend(len(path) if plain else work_of(path))
+    def _find(self, path: bytes, lookup: _RouteLookup) -> FoundRoute | RouteMiss:
+        method, plain = lookup.method, is_plain(path)
+        variants: list[Segments] | None = None
+        if self._literal or (plain and not (self._guarded and self._always_ambiguous)):
+            lookup.values.spend(len(path) if plain else parsing_cost(path))
             segments = segments_of(path)
         else:
-            ways, looks = readings(path, slashed=self._slashed)
-            if ways is None or any([has_dots(way) for way in ways]):
-                return Missing(Reason.AMBIGUOUS_PATH)
-            asked.values.spend(looks)
-            segments = ways[0]
-        fitting = asked.fitting(self.index, segments)
-        row = asked.first(fitting)
+            variants, cost = interpretations(path, slashed=self._slashed)
+            if variants is None or any([has_dots(variant) for variant in variants]):
+                return RouteMiss(Reason.AMBIGUOUS_PATH)
+            lookup.values.spend(cost)
+            segments = variants[0]
+        candidates = lookup.candidates(self.index, segments)
+        row = lookup.first(candidates)
         if row is None:
-            if asked.allow:
-                return Missing(Reason.ROUTE_METHOD_NOT_ALLOWED, tuple(sorted(asked.allow)))
-            return Missing(Reason.NO_ROUTE)
-        if self._guarded and ways is not None and self._evades(row, ways, asked, fitting):
-            return Missing(Reason.AMBIGUOUS_PATH)
+            if lookup.allow:
+                return RouteMiss(Reason.ROUTE_METHOD_NOT_ALLOWED, tuple(sorted(lookup.allow)))
+            return RouteMiss(Reason.NO_ROUTE)
+        if self._guarded and variants is not None and self._bypasses_guard(row, variants, lookup, candidates):
+            return RouteMiss(Reason.AMBIGUOUS_PATH)
         if self._guards_differ and not method.isupper():
             # Many frameworks convert the method to uppercase before routing.
-            asked.method = method.upper()
-            if self._evades(row, ways or [segments], asked, []):
-                return Missing(Reason.BAD_REQUEST)
+            lookup.method = method.upper()
+            if self._bypasses_guard(row, variants or [segments], lookup, []):
+                return RouteMiss(Reason.BAD_REQUEST)
         if self._literal and _rewrites(row.route) and has_dots(segments):
-            return Missing(Reason.AMBIGUOUS_PATH)
+            return RouteMiss(Reason.AMBIGUOUS_PATH)
         pattern = row.match.path
         if not pattern.names:
-            return self._found[row.place]
-        asked.values.spend(2 * _STEP * len(pattern.segments))
+            return self._found[row.position]
+        lookup.values.spend(2 * _STEP_COST * len(pattern.segments))
         variables = _values(pattern.segments, pattern.names, segments)
         return FoundRoute(row.route, row.match, variables, len(pattern.segments))
 
-    def _evades(
-        self, row: Row, ways: Iterable[Segments], asked: _Asked, tried: list[_Ends]
+    def _bypasses_guard(
+        self, row: Row, variants: Iterable[Segments], lookup: _RouteLookup, tried: list[_RowsByHost]
     ) -> bool:
         """Return whether a host could interpret the path as a route with additional guards.
 
@@ -250,16 +250,16 @@ class RouteTable:
         seen = {tuple(map(id, tried))}
         # Beyond the longest pattern, all that matters is that the path continues.
         depth = self._depth
-        starts = {(*way[:depth], b"") if len(way) > depth else way: None for way in ways}
-        for way in starts:
-            asked.values.spend(_STEP * (10 + 2 * len(way)) + sum(map(len, way)) // _STEP)
-            for index, path in {(self.index, way): None, (self._folded, folded(way)): None}:
-                fitting = asked.fitting(index, path)
-                places = tuple(map(id, fitting))
-                if places in seen:
+        starts = {(*variant[:depth], b"") if len(variant) > depth else variant: None for variant in variants}
+        for variant in starts:
+            lookup.values.spend(_STEP_COST * (10 + 2 * len(variant)) + sum(map(len, variant)) // _STEP_COST)
+            for index, path in {(self.index, variant): None, (self._folded, folded(variant)): None}:
+                candidates = lookup.candidates(index, path)
+                candidate_ids = tuple(map(id, candidates))
+                if candidate_ids in seen:
                     continue
-                seen.add(places)
-                other = asked.first(fitting)
+                seen.add(candidate_ids)
+                other = lookup.first(candidates)
                 if other is not None and not other.guards <= row.guards:
                     return True
         return False
@@ -271,8 +271,8 @@ def _rewrites(route: Route) -> bool:
 
 def _values(pattern: Segments, names: Sequence[str], path: Segments) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
-    for written, segment in zip(pattern, path, strict=False):
-        before, variable, after = written.partition(VARIABLE)
+    for pattern_segment, segment in zip(pattern, path, strict=False):
+        before, variable, after = pattern_segment.partition(VARIABLE)
         if variable:
             found[names[len(found)]] = segment[len(before) : len(segment) - len(after)]
     return found

@@ -15,10 +15,10 @@ def upstreams_of(
     if len(serving) > 1:
         text = f"{app_id}\0{route}\0{caller}".encode(errors="surrogateescape")
         total = sum(weight for _, weight in serving)
-        place = int.from_bytes(sha256(text).digest()[:4], "big") * total >> 32
-        own = 0
-        while place >= serving[own][1]:
-            place -= serving[own][1]
-            own += 1
-        serving = serving[own:] + serving[:own]
+        point = int.from_bytes(sha256(text).digest()[:4], "big") * total >> 32
+        index = 0
+        while point >= serving[index][1]:
+            point -= serving[index][1]
+            index += 1
+        serving = serving[index:] + serving[:index]
     return tuple([name for name, _ in serving])

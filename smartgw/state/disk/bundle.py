@@ -18,13 +18,13 @@ from hashlib import sha256
 from typing import Any, Final
 
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
-from smartgw_hosts.protocol.strict_json import check_members, parse_object
+from smartgw_hosts.protocol.strict_json import check_exact_fields, parse_object
 
-_MAX_HEAD: Final = 200
-COUNTS: Final = range(1 << 53)
+_MAX_HEADER_BYTES: Final = 200
+SAFE_INTEGERS: Final = range(1 << 53)
 
 
-class FileFault(StrEnum):
+class FileRejectReason(StrEnum):
     """The reason that a file was rejected. It appears in file names and in the status."""
 
     OVERSIZE = "oversize"
@@ -45,14 +45,14 @@ class FileFault(StrEnum):
 class SnapshotRefused(ValueError):
     """A file is invalid. `fault` is the reason, and `detail` is a one-line explanation."""
 
-    def __init__(self, fault: FileFault, detail: str) -> None:
+    def __init__(self, fault: FileRejectReason, detail: str) -> None:
         super().__init__(f"{fault}: {detail}")
         self.fault = fault
         self.detail = detail
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class SignedFormat:
     """A signed file format.
 
     Attributes:
@@ -65,7 +65,7 @@ class Form:
     magic: bytes
     context: bytes
     version: int
-    most: int
+    max_bytes: int
     _head: re.Pattern[bytes] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -75,9 +75,9 @@ class Form:
     def seal(self, body: bytes, identity: Identity) -> bytes:
         """Sign a body and return the complete file."""
         key_id = identity.public_key.key_id.encode()
-        lead = b"%b %d %b %d" % (self.magic, self.version, key_id, len(body))
-        signature = encode64(identity.sign(self.context, lead + b"\n" + body)).encode()
-        return lead + b" " + signature + b"\n" + body
+        prefix = b"%b %d %b %d" % (self.magic, self.version, key_id, len(body))
+        signature = encode64(identity.sign(self.context, prefix + b"\n" + body)).encode()
+        return prefix + b" " + signature + b"\n" + body
 
     def body(self, data: bytes, *keys: PublicKey) -> bytes:
         """Verify that one of `keys` signed the file, and return its body.
@@ -87,14 +87,14 @@ class Form:
         key_id = head[2].decode()
         key = next((key for key in keys if key.key_id == key_id), None)
         if key is None:
-            ours = " or ".join(key.key_id for key in keys)
+            expected_ids = " or ".join(key.key_id for key in keys)
             raise SnapshotRefused(
-                FileFault.FOREIGN_KEY, f"signed by key {key_id}, but this cluster's key is {ours}"
+                FileRejectReason.FOREIGN_KEY, f"signed by key {key_id}, but this cluster's key is {expected_ids}"
             )
         signed = b"\n".join((data[: head.start(4) - 1], body))
         if not key.verify(self.context, signed, decode64(head[4].decode())):
             raise SnapshotRefused(
-                FileFault.BAD_SIGNATURE,
+                FileRejectReason.BAD_SIGNATURE,
                 "the file was modified or was not signed by this cluster's key",
             )
         return body
@@ -119,45 +119,45 @@ class Form:
 
     def _parts(self, data: bytes) -> tuple[re.Match[bytes], bytes]:
         head = self._head.match(data)
-        if len(data) > self.most or (head is not None and int(head[3]) > self.most):
-            raise SnapshotRefused(FileFault.OVERSIZE, f"larger than the limit of {self.most} bytes")
+        if len(data) > self.max_bytes or (head is not None and int(head[3]) > self.max_bytes):
+            raise SnapshotRefused(FileRejectReason.OVERSIZE, f"larger than the limit of {self.max_bytes} bytes")
         if head is None:
-            begun = (self.magic + b" ").startswith(data[: len(self.magic) + 1])
-            if len(data) < _MAX_HEAD and b"\n" not in data and begun:
-                raise SnapshotRefused(FileFault.TRUNCATED, f"ends after {len(data)} bytes")
-            raise SnapshotRefused(FileFault.MALFORMED, "the header line is invalid")
-        form, length, body = int(head[1]), int(head[3]), data[head.end() :]
+            has_magic = (self.magic + b" ").startswith(data[: len(self.magic) + 1])
+            if len(data) < _MAX_HEADER_BYTES and b"\n" not in data and has_magic:
+                raise SnapshotRefused(FileRejectReason.TRUNCATED, f"ends after {len(data)} bytes")
+            raise SnapshotRefused(FileRejectReason.MALFORMED, "the header line is invalid")
+        format_version, length, body = int(head[1]), int(head[3]), data[head.end() :]
         if len(body) < length:
             raise SnapshotRefused(
-                FileFault.TRUNCATED, f"the body has only {len(body)} bytes of {length}"
+                FileRejectReason.TRUNCATED, f"the body has only {len(body)} bytes of {length}"
             )
         if len(body) > length:
-            raise SnapshotRefused(FileFault.MALFORMED, "unexpected data after the end of the body")
+            raise SnapshotRefused(FileRejectReason.MALFORMED, "unexpected data after the end of the body")
         try:
             decode64(head[4].decode())
         except ValueError as error:
-            raise SnapshotRefused(FileFault.MALFORMED, f"signature: {error}") from None
-        if form > self.version:
+            raise SnapshotRefused(FileRejectReason.MALFORMED, f"signature: {error}") from None
+        if format_version > self.version:
             raise SnapshotRefused(
-                FileFault.NEWER_FORMAT,
-                f"format {form} is not supported; this version reads up to {self.version}",
+                FileRejectReason.NEWER_FORMAT,
+                f"format {format_version} is not supported; this version reads up to {self.version}",
             )
         return head, body
 
 
 def malformed(error: ValueError) -> SnapshotRefused:
     """Convert a parsing error into a SnapshotRefused error."""
-    return SnapshotRefused(FileFault.MALFORMED, ascii(str(error)[:200])[1:-1])
+    return SnapshotRefused(FileRejectReason.MALFORMED, ascii(str(error)[:200])[1:-1])
 
 
 def signer_of(data: bytes) -> bytes:
     """Return the ID of the key that signed a valid file."""
-    return data[:_MAX_HEAD].split()[2]
+    return data[:_MAX_HEADER_BYTES].split()[2]
 
 
 VERSION_DIGITS: Final = 24
-_PIECE_LINES: Final = 128
-_PIECES_AT_ONCE: Final = 64
+_CHUNK_LINES: Final = 128
+_CHUNKS_PER_STEP: Final = 64
 """About 1 MiB per hashing step. Each step releases the GIL, which a busy event loop then holds for
 5 ms. Joining all chunks at once would allocate fresh pages, which costs more than the SHA-256.
 """
@@ -169,37 +169,37 @@ RecordValues = Mapping[str, bytes | None]
 class _Collection:
     """The `<key> <sha256 of value>` lines of all keys that share a prefix."""
 
-    def __init__(self, pieces: list[bytes], count: int) -> None:
-        self.pieces = pieces
+    def __init__(self, chunks: list[bytes], count: int) -> None:
+        self.chunks = chunks
         self.count = count
 
     @cached_property
     def sha256(self) -> str:
         digest = sha256()
-        for start in range(0, len(self.pieces), _PIECES_AT_ONCE):
-            digest.update(b"".join(self.pieces[start : start + _PIECES_AT_ONCE]))
+        for start in range(0, len(self.chunks), _CHUNKS_PER_STEP):
+            digest.update(b"".join(self.chunks[start : start + _CHUNKS_PER_STEP]))
         return digest.hexdigest()
 
-    def changed(self, lines: Mapping[bytes, bytes]) -> "_Collection":
+    def with_changes(self, lines: Mapping[bytes, bytes]) -> "_Collection":
         """Return a copy with the given lines replaced by key. An empty line deletes the key."""
-        pieces, count = [*self.pieces] or [b""], self.count
-        by_piece: dict[int, dict[bytes, bytes]] = {}
+        chunks, count = [*self.chunks] or [b""], self.count
+        by_chunk: dict[int, dict[bytes, bytes]] = {}
         for key, line in lines.items():
-            by_piece.setdefault(bisect_right(pieces, key, 1, key=_key) - 1, {})[key] = line
-        for number in sorted(by_piece, reverse=True):
-            before = pieces[number].splitlines(keepends=True)
-            edited = [*before, *by_piece[number].values()]
-            for key in by_piece[number]:
-                at = bisect_left(before, key)
-                if at < len(before) and _key(before[at]) == key:
-                    edited[at] = b""
+            by_chunk.setdefault(bisect_right(chunks, key, 1, key=_key) - 1, {})[key] = line
+        for number in sorted(by_chunk, reverse=True):
+            before = chunks[number].splitlines(keepends=True)
+            edited = [*before, *by_chunk[number].values()]
+            for key in by_chunk[number]:
+                index = bisect_left(before, key)
+                if index < len(before) and _key(before[index]) == key:
+                    edited[index] = b""
             after = sorted(filter(None, edited))
             count += len(after) - len(before)
-            size = _PIECE_LINES if len(after) > 2 * _PIECE_LINES else 2 * _PIECE_LINES
-            pieces[number : number + 1] = [
+            size = _CHUNK_LINES if len(after) > 2 * _CHUNK_LINES else 2 * _CHUNK_LINES
+            chunks[number : number + 1] = [
                 b"".join(after[start : start + size]) for start in range(0, len(after), size)
             ]
-        return _Collection(pieces, count)
+        return _Collection(chunks, count)
 
 
 def _key(lines: bytes) -> bytes:
@@ -212,7 +212,7 @@ class Checksums:
     def __init__(self) -> None:
         self._collections: dict[str, _Collection] = {}
 
-    def changed(self, values: RecordValues) -> "Checksums":
+    def with_changes(self, values: RecordValues) -> "Checksums":
         """Return the checksums after a change, in time proportional to the size of the change."""
         if not values:
             return self
@@ -221,22 +221,22 @@ class Checksums:
             line = "" if value is None else f"{key} {sha256(value).hexdigest()}\n"
             lines.setdefault(key.partition(".")[0], {})[key.encode()] = line.encode()
         collections = self._collections | {
-            name: self._collections.get(name, _Collection([], 0)).changed(some)
-            for name, some in lines.items()
+            name: self._collections.get(name, _Collection([], 0)).with_changes(changed_lines)
+            for name, changed_lines in lines.items()
         }
         after = Checksums()
-        after._collections = {name: one for name, one in sorted(collections.items()) if one.count}
+        after._collections = {name: collection_sums for name, collection_sums in sorted(collections.items()) if collection_sums.count}
         return after
 
     @property
     def counts(self) -> dict[str, int]:
         """The number of records in each non-empty collection."""
-        return {name: one.count for name, one in self._collections.items()}
+        return {name: collection_sums.count for name, collection_sums in self._collections.items()}
 
     @property
     def sha256(self) -> str:
         """The hex checksum of all collections. The first access takes 7 ms per 100,000 records."""
-        lines = "".join(f"{name} {one.sha256}\n" for name, one in self._collections.items())
+        lines = "".join(f"{name} {collection_sums.sha256}\n" for name, collection_sums in self._collections.items())
         return sha256(lines.encode()).hexdigest()
 
     @property
@@ -244,11 +244,11 @@ class Checksums:
         """A 24-digit hex hash that identifies the records' content."""
         return self.sha256[:VERSION_DIGITS]
 
-    def members(self) -> dict[str, object]:
+    def header_fields(self) -> dict[str, object]:
         """Return the bundle header fields that are derived from the records."""
         collections = {
-            name: {"records": one.count, "sha256": one.sha256}
-            for name, one in self._collections.items()
+            name: {"records": collection_sums.count, "sha256": collection_sums.sha256}
+            for name, collection_sums in self._collections.items()
         }
         return {"collections": collections, "sha256": self.sha256, "version": self.version}
 
@@ -260,33 +260,33 @@ class Checksums:
 
     def keys_in(self, collection: str) -> Iterator[str]:
         """Yield the keys of one collection in order."""
-        for piece in self._collections.get(collection, _Collection([], 0)).pieces:
-            yield from (_key(line).decode() for line in piece.splitlines())
+        for chunk in self._collections.get(collection, _Collection([], 0)).chunks:
+            yield from (_key(line).decode() for line in chunk.splitlines())
 
-    def differing(self, other: "Checksums") -> list[str]:
+    def differing_keys(self, other: "Checksums") -> list[str]:
         """Return the sorted keys that are missing from either side or have different values."""
-        ours, theirs = self._pieces(), other._pieces()
-        lines = {line for piece in ours - theirs for line in piece.splitlines()}
-        lines ^= {line for piece in theirs - ours for line in piece.splitlines()}
+        own_chunks, other_chunks = self._chunks(), other._chunks()
+        lines = {line for chunk in own_chunks - other_chunks for line in chunk.splitlines()}
+        lines ^= {line for chunk in other_chunks - own_chunks for line in chunk.splitlines()}
         return sorted({_key(line).decode() for line in lines})
 
-    def _pieces(self) -> set[bytes]:
-        return {piece for one in self._collections.values() for piece in one.pieces}
+    def _chunks(self) -> set[bytes]:
+        return {chunk for collection_sums in self._collections.values() for chunk in collection_sums.chunks}
 
 
-BUNDLE: Final = Form(b"smartgw-bundle", b"smartgw/bundle/v1", 1, 512 << 20)
+BUNDLE: Final = SignedFormat(b"smartgw-bundle", b"smartgw/bundle/v1", 1, 512 << 20)
 """The bundle format. For scale, 100,000 apps with ten hostnames each take 40 MB."""
-DIFFERENCE: Final = Form(b"smartgw-difference", b"smartgw/difference/v1", 1, BUNDLE.most)
+DELTA_FORMAT: Final = SignedFormat(b"smartgw-difference", b"smartgw/difference/v1", 1, BUNDLE.max_bytes)
 MEDIA_TYPE: Final = "application/vnd.smartgw.bundle"
-GENERATION_FIELD: Final = "Smartgw-Generation"
+GENERATION_HEADER: Final = "Smartgw-Generation"
 POLL_SECONDS: Final = 30
 """How long a remote gateway's long poll waits for a change."""
 ALL_TENANTS: Final = ("*",)
 """The `tenants` value in the scope of a bundle that contains the entire state."""
 
-_SUMS: Final = {"collections": dict, "sha256": str, "version": str}
-_HEAD: Final = frozenset(("scope", "generation", "time", *_SUMS))
-_NOBODY: Final = {"cluster": "", "gateway": "", "tenants": ()}
+_CHECKSUM_FIELDS: Final = {"collections": dict, "sha256": str, "version": str}
+_HEADER_FIELDS: Final = frozenset(("scope", "generation", "time", *_CHECKSUM_FIELDS))
+_EMPTY_SCOPE: Final = {"cluster": "", "gateway": "", "tenants": ()}
 _LINE: Final = re.compile(rb"([^\x00- ]+)(?: (.*))?\n")
 _MAX_VALUES: Final = 100_000
 
@@ -325,7 +325,7 @@ class BundleHead:
         """The version hash of the bundle's records."""
         return str(self.sums["version"])
 
-    def members(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the header as a JSON object."""
         stamp = {"generation": self.generation, "time": self.time}
         return {"scope": asdict(self.scope), **stamp, **self.sums}
@@ -335,14 +335,14 @@ class BundleHead:
         scope = self.scope
         if cluster not in (None, scope.cluster) or gateway not in (None, scope.gateway):
             detail = f"created for gateway {scope.gateway[:64]!a} of cluster {scope.cluster[:64]!a}"
-            raise SnapshotRefused(FileFault.FOREIGN_SCOPE, detail)
+            raise SnapshotRefused(FileRejectReason.FOREIGN_SCOPE, detail)
 
     def check_sums(self, checksums: Checksums) -> None:
         """Reject a header whose checksums do not match the records."""
-        for name, value in checksums.members().items():
+        for name, value in checksums.header_fields().items():
             if self.sums[name] != value:
                 detail = f"{name} in the header does not match the records"
-                raise SnapshotRefused(FileFault.BAD_CHECKSUM, detail)
+                raise SnapshotRefused(FileRejectReason.BAD_CHECKSUM, detail)
 
     def check_generation(self, seen: HighestSeen) -> None:
         """Reject an older generation, or a different version of the same generation."""
@@ -356,7 +356,7 @@ class BundleHead:
             detail = f"generation {generation} was already applied with version {seen.version}"
         else:
             return
-        raise SnapshotRefused(FileFault.ROLLED_BACK, detail)
+        raise SnapshotRefused(FileRejectReason.ROLLED_BACK, detail)
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,10 +371,10 @@ def write_bundle(
     head: BundleHead,
     values: Iterable[tuple[str, bytes | None]],
     identity: Identity,
-    form: Form = BUNDLE,
+    file_format: SignedFormat = BUNDLE,
 ) -> bytes:
     """Serialize and sign a bundle. `values` must be sorted by key."""
-    return form.seal(write_lines(head.members(), values), identity)
+    return file_format.seal(write_lines(head.to_json(), values), identity)
 
 
 def write_lines(head: Mapping[str, object], values: Iterable[tuple[str, bytes | None]]) -> bytes:
@@ -396,39 +396,39 @@ def read_lines(body: bytes) -> tuple[dict[str, Any], dict[str, bytes | None]]:
     return head, values
 
 
-def read_bundle(data: bytes, keys: Sequence[PublicKey] | None, form: Form = BUNDLE) -> Bundle:
+def read_bundle(data: bytes, keys: Sequence[PublicKey] | None, file_format: SignedFormat = BUNDLE) -> Bundle:
     """Parse a bundle signed by one of `keys`, or skip the signature check if `keys` is None.
 
     Raises:
         SnapshotRefused: The file is invalid or its signature does not verify.
     """
-    body = form.unverified(data) if keys is None else form.body(data, *keys)
+    body = file_format.unverified(data) if keys is None else file_format.body(data, *keys)
     try:
-        members, values = read_lines(body)
-        if form is BUNDLE and None in values.values():
+        fields, values = read_lines(body)
+        if file_format is BUNDLE and None in values.values():
             raise ValueError("a record has no value")
         if [*values] != sorted(values):
             raise ValueError("the records are not sorted by key")
-        return Bundle(_head(members), values)
+        return Bundle(_parse_header(fields), values)
     except ValueError as error:
         raise malformed(error) from None
 
 
-def _head(members: Mapping[str, Any]) -> BundleHead:
-    check_members(members, _HEAD)
-    generation, time = members["generation"], members["time"]
-    if type(generation) is not int or generation not in COUNTS[1:]:
+def _parse_header(fields: Mapping[str, Any]) -> BundleHead:
+    check_exact_fields(fields, _HEADER_FIELDS)
+    generation, time = fields["generation"], fields["time"]
+    if type(generation) is not int or generation not in SAFE_INTEGERS[1:]:
         raise ValueError("generation: must be an integer from 1 to 2**53 - 1")
-    if type(time) not in (int, float) or not 0 <= time < COUNTS.stop:
+    if type(time) not in (int, float) or not 0 <= time < SAFE_INTEGERS.stop:
         raise ValueError("time: must be Unix seconds")
-    for name, kind in {"scope": dict, **_SUMS}.items():
-        if not isinstance(members[name], kind):
+    for name, kind in {"scope": dict, **_CHECKSUM_FIELDS}.items():
+        if not isinstance(fields[name], kind):
             raise ValueError(f"{name}: must be {'a string' if kind is str else 'an object'}")
-    match _NOBODY | members["scope"]:
+    match _EMPTY_SCOPE | fields["scope"]:
         case {"cluster": str(cluster), "gateway": str(gateway), "tenants": [*tenants]} if all(
             isinstance(tenant, str) for tenant in tenants
         ):
             scope = BundleScope(cluster, gateway, tuple(tenants))
         case _:
             raise ValueError("scope: must name a cluster, a gateway and a list of tenants")
-    return BundleHead(scope, generation, float(time), {name: members[name] for name in _SUMS})
+    return BundleHead(scope, generation, float(time), {name: fields[name] for name in _CHECKSUM_FIELDS})

@@ -20,12 +20,12 @@ from typing import Any, Final, Generic, TypeVar
 
 from smartgw.base.identity import _FRESH_SEED, SEED
 from smartgw.state import predecessor
-from smartgw.state.disk.bundle import BUNDLE, COUNTS, FileFault, HighestSeen, SnapshotRefused
+from smartgw.state.disk.bundle import BUNDLE, SAFE_INTEGERS, FileRejectReason, HighestSeen, SnapshotRefused
 from smartgw_hosts import keyfile
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 _log = logging.getLogger(__name__)
 
@@ -38,48 +38,48 @@ class Stamp:
     generation: int
     time: float
 
-    def members(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the stamp as a JSON object."""
         return {"cluster": self.cluster, "generation": self.generation, "time": self.time}
 
 
-def stamp_of(members: Mapping[str, object]) -> Stamp:
+def stamp_of(fields: Mapping[str, object]) -> Stamp:
     """Parse the stamp from a file's JSON header. Raises ValueError."""
-    cluster, generation = members.get("cluster"), members.get("generation")
-    time = members.get("time")
+    cluster, generation = fields.get("cluster"), fields.get("generation")
+    time = fields.get("time")
     if not isinstance(cluster, str):
         raise ValueError("cluster: must be a string")
-    if type(generation) is not int or generation not in COUNTS:
+    if type(generation) is not int or generation not in SAFE_INTEGERS:
         raise ValueError("generation: must be an integer from 0 to 2**53 - 1")
     if type(time) is not int and type(time) is not float:
         raise ValueError("time: must be a number")
     return Stamp(cluster, generation, float(time))
 
 
-def check(stamp: Stamp, cluster: str, seen: int) -> None:
+def check_stamp(stamp: Stamp, cluster: str, seen: int) -> None:
     """Raise SnapshotRefused if a file belongs to another cluster or is older than `seen`.
 
     `seen` is the highest generation that has been written to this directory.
     """
     if stamp.cluster != cluster:
-        raise SnapshotRefused(FileFault.FOREIGN_CLUSTER, f"does not belong to cluster {cluster}")
+        raise SnapshotRefused(FileRejectReason.FOREIGN_CLUSTER, f"does not belong to cluster {cluster}")
     if stamp.generation < seen:
         raise SnapshotRefused(
-            FileFault.ROLLED_BACK,
+            FileRejectReason.ROLLED_BACK,
             f"generation {stamp.generation} is older than the already written generation {seen}",
         )
 
 
-KEPT_ASIDE: Final = 5
+MAX_QUARANTINED_FILES: Final = 5
 """The number of rejected files to keep for diagnosis."""
-_REMEDIES = {
-    FileFault.ROLLED_BACK: "to roll back deliberately, first remove the file named {generation}",
-    FileFault.FOREIGN_KEY: (
+_FIXES = {
+    FileRejectReason.ROLLED_BACK: "to roll back deliberately, first remove the file named {generation}",
+    FileRejectReason.FOREIGN_KEY: (
         "files signed by a previous identity cannot be verified; this is expected after changing "
         "identity.seed_file or state.public_keys"
     ),
-    FileFault.FOREIGN_CLUSTER: "give each cluster its own state.dir",
-    FileFault.FOREIGN_SCOPE: "give each gateway its own state.dir",
+    FileRejectReason.FOREIGN_CLUSTER: "give each cluster its own state.dir",
+    FileRejectReason.FOREIGN_SCOPE: "give each gateway its own state.dir",
 }
 
 
@@ -87,7 +87,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class FileNames:
+class FileKind:
     """Describes one kind of persisted file.
 
     Attributes:
@@ -99,23 +99,23 @@ class FileNames:
 
     name: str
     prefix: str
-    most: int
-    lost: str
+    max_bytes: int
+    consequence: str
 
 
-class KeptFolder:
+class StateFolder:
     """A directory that holds one kind of file. It is created if its parent exists.
 
     `refused` is the reason that the last `load` rejected the file, if it did. Methods raise OSError
     or keyfile.KeyFileError if the directory or the identity cannot be used.
     """
 
-    def __init__(self, path: Path, kind: FileNames, seed_file: Path | None) -> None:
+    def __init__(self, path: Path, kind: FileKind, seed_file: Path | None) -> None:
         self.path = path
         self.name = kind.name
         self._kind = kind
         self._generation_file = f"{kind.prefix}generation"
-        self.refused: FileFault | None = None
+        self.refused: FileRejectReason | None = None
         self.generation = 0
         self._seed_file = seed_file
         self._identity: Identity | None = None
@@ -124,21 +124,21 @@ class KeptFolder:
     def _load(self, decode: Callable[[], T]) -> T | None:
         """Return the result of `decode`. An invalid file is quarantined and logged."""
         self.identity()
-        self._remove_left()
+        self._remove_partial_files()
         self.refused = None
         try:
             return decode()
         except FileNotFoundError:
             pass
         except SnapshotRefused as refused:
-            self._set_aside(refused.fault, str(refused))
+            self._quarantine(refused.fault, str(refused))
         except OSError as error:
-            self._set_aside(FileFault.UNREADABLE, f"cannot be read ({error.strerror})")
+            self._quarantine(FileRejectReason.UNREADABLE, f"cannot be read ({error.strerror})")
         return None
 
     def _read(self, name: str) -> bytes:
-        with open(self.path / name, "rb", opener=keyfile.open_at_once) as file:
-            return file.read(self._kind.most + 1)
+        with open(self.path / name, "rb", opener=keyfile.open_nonblocking) as file:
+            return file.read(self._kind.max_bytes + 1)
 
     def close(self) -> None:
         """Release the lock, so that another process can write."""
@@ -162,10 +162,10 @@ class KeptFolder:
     def _make_identity(self, path: Path) -> Identity:
         # Write to a temporary name first, so that a crash cannot leave a partial key that blocks
         # every later start.
-        fresh = self.path / _FRESH_SEED
-        fresh.unlink(missing_ok=True)
-        identity = keyfile.generate(fresh)
-        os.replace(fresh, path)
+        temp_path = self.path / _FRESH_SEED
+        temp_path.unlink(missing_ok=True)
+        identity = keyfile.generate(temp_path)
+        os.replace(temp_path, path)
         _log.info(
             (
                 "state: generated an identity for this gateway, key id %s, in %s; set "
@@ -176,7 +176,7 @@ class KeptFolder:
         )
         return identity
 
-    def _remove_left(self) -> None:
+    def _remove_partial_files(self) -> None:
         """Remove partial files left by killed processes, unless another process is writing."""
         if self._lock is not None:
             return
@@ -197,24 +197,24 @@ class KeptFolder:
                 raise OSError(error.errno, "locked by another process") from None
             self._lock = descriptor
 
-    def _reached(self) -> tuple[int, str | None]:
+    def _read_generation(self) -> tuple[int, str | None]:
         """Return the highest generation written here (or 0), and the version stored with it."""
         try:
             text = (self.path / self._generation_file).read_bytes()[:64].strip()
         except OSError:
             return 0, None
-        number, _, word = text.partition(b" ")
-        return int(number) if number.isdigit() else 0, word.decode("latin-1") or None
+        number, _, version = text.partition(b" ")
+        return int(number) if number.isdigit() else 0, version.decode("latin-1") or None
 
     def _replace(self, name: str, data: bytes) -> None:
         """Write a temporary file and rename it, so that readers never see a partial file."""
-        fresh = self.path / f"{name}.new"
+        temp_path = self.path / f"{name}.new"
         try:
-            _write_synced(fresh, data, os.O_CREAT | os.O_TRUNC)
-            os.replace(fresh, self.path / name)
+            _write_synced(temp_path, data, os.O_CREAT | os.O_TRUNC)
+            os.replace(temp_path, self.path / name)
         except OSError:
             with contextlib.suppress(OSError):
-                fresh.unlink()
+                temp_path.unlink()
             raise
         folder = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -222,31 +222,31 @@ class KeptFolder:
         finally:
             os.close(folder)
 
-    def _set_aside(self, fault: FileFault, text: str) -> None:
+    def _quarantine(self, fault: FileRejectReason, text: str) -> None:
         """Rename a rejected file, keeping it for diagnosis."""
         self.refused = fault
         path = self.path / self.name
-        remedy = _REMEDIES.get(fault, self._kind.lost).format(generation=self._generation_file)
+        fix = _FIXES.get(fault, self._kind.consequence).format(generation=self._generation_file)
         prefix = f"{self.name}.refused-"
         try:
-            aside = {_number(name): name for name in os.listdir(self.path) if prefix in name}
-            number = max(aside, default=0) + 1
-            kept = self.path / f"{prefix}{fault}-{number}"
-            os.replace(path, kept)
-            _log.error("%s: refused, %s; kept as %s; %s", path, text, kept.name, remedy)
-            for old in sorted(aside)[: max(0, len(aside) + 1 - KEPT_ASIDE)]:
-                (self.path / aside[old]).unlink()
+            quarantined = {_number(name): name for name in os.listdir(self.path) if prefix in name}
+            number = max(quarantined, default=0) + 1
+            new_path = self.path / f"{prefix}{fault}-{number}"
+            os.replace(path, new_path)
+            _log.error("%s: refused, %s; kept as %s; %s", path, text, new_path.name, fix)
+            for old in sorted(quarantined)[: max(0, len(quarantined) + 1 - MAX_QUARANTINED_FILES)]:
+                (self.path / quarantined[old]).unlink()
         except OSError as error:
             _log.error(
                 "%s: refused, %s; cannot rename the file (%s); %s",
                 path,
                 text,
                 error.strerror,
-                remedy,
+                fix,
             )
 
 
-class BundleFolder(KeptFolder):
+class BundleFolder(StateFolder):
     """Stores a bundle and a journal of later changes (contract 16.8).
 
     The journal is named after its bundle, so a single rename replaces both.
@@ -256,15 +256,15 @@ class BundleFolder(KeptFolder):
     _NO_VERSION: Final = "-"
 
     def __init__(self, path: Path, seed_file: Path | None) -> None:
-        lost = "the state will be available once it has been read from its source"
-        super().__init__(path, FileNames("desired", "desired.", BUNDLE.most, lost), seed_file)
+        consequence = "the state will be available once it has been read from its source"
+        super().__init__(path, FileKind("desired", "desired.", BUNDLE.max_bytes, consequence), seed_file)
         self._changes = ""
 
     def load(self, decode: Callable[[bytes, bytes, HighestSeen], T]) -> T | None:
         """Decode the bundle and its journal, or return None if they are missing or rejected."""
 
         # Read the generation file first, because a concurrent writer updates it last.
-        seen = self.seen()
+        seen = self.highest_seen()
         return self._load(lambda: decode(*self.read_files(), seen))
 
     def read_files(self) -> tuple[bytes, bytes]:
@@ -278,12 +278,12 @@ class BundleFolder(KeptFolder):
             changes = self._read(self._changes_of(bundle))
         return bundle, changes
 
-    def seen(self) -> HighestSeen:
+    def highest_seen(self) -> HighestSeen:
         """Return the most recently recorded generation and version."""
-        generation, version = self._reached()
+        generation, version = self._read_generation()
         return HighestSeen(generation, None if version == self._NO_VERSION else version)
 
-    def marked_at(self) -> float:
+    def recorded_at(self) -> float:
         """Return the Unix time at which the generation was last recorded, or 0."""
         try:
             return (self.path / self._generation_file).stat().st_mtime
@@ -308,7 +308,7 @@ class BundleFolder(KeptFolder):
         """Append to the journal and sync it to disk. After a failure, call `replace` instead."""
         _write_synced(self.path / self._changes, changes, os.O_APPEND)
 
-    def mark(self, seen: HighestSeen, wall: float) -> None:
+    def record_generation(self, seen: HighestSeen, wall: float) -> None:
         """Record the files' generation as of a Unix time, so that older files are rejected."""
         text = f"{seen.generation} {seen.version or self._NO_VERSION}\n"
         self._replace(self._generation_file, text.encode())
@@ -333,7 +333,7 @@ def _number(name: str) -> int:
     return int(digits) if digits.isascii() and digits.isdigit() else 0
 
 
-SHARE: Final = 20.0
+WRITE_PAUSE_FACTOR: Final = 20.0
 """After a write, the writer pauses for this multiple of the time that the write took."""
 
 
@@ -350,7 +350,7 @@ class SnapshotWriter(ABC, Generic[T]):
 
     def __init__(
         self,
-        folder: KeptFolder,
+        folder: StateFolder,
         *,
         interval: float,
         refresh: float,
@@ -364,11 +364,11 @@ class SnapshotWriter(ABC, Generic[T]):
         self._wall = wall
         self._log = RateLimitedLogger(60.0, _log)
         self._dirty = True
-        self._took = 0.0
+        self._last_duration = 0.0
         self._written_at: float | None = None
-        self._one_write = threading.Lock()
+        self._write_lock = threading.Lock()
         self._stopped = self._closed = False
-        self._whole: Callable[[], bool] = lambda: False
+        self._is_complete: Callable[[], bool] = lambda: False
         self._task: asyncio.Task[None] | None = None
 
     @abstractmethod
@@ -376,7 +376,7 @@ class SnapshotWriter(ABC, Generic[T]):
         """Load the file. Runs in a thread."""
 
     @abstractmethod
-    def make(self) -> Callable[[float], None]:
+    def prepare_write(self) -> Callable[[float], None]:
         """Return a function that writes the file. It is called in a thread with the Unix time."""
 
     async def restore(self) -> T | None:
@@ -384,12 +384,12 @@ class SnapshotWriter(ABC, Generic[T]):
         try:
             self.restored = await asyncio.to_thread(self.read)
         except (OSError, KeyFileError) as error:
-            self._failed(error)
+            self._record_failure(error)
         return self.restored
 
-    def start(self, whole: Callable[[], bool]) -> None:
+    def start(self, is_complete: Callable[[], bool]) -> None:
         """Start the background writer, which writes only while `is_complete()` is true."""
-        self._whole = whole
+        self._is_complete = is_complete
         self._task = asyncio.create_task(self._run(), name=f"keeping {self.folder.name}")
 
     def mark_dirty(self) -> None:
@@ -402,14 +402,14 @@ class SnapshotWriter(ABC, Generic[T]):
             return
         self._stopped = True
         if self._task is not None:
-            await end(self._task)
-            if self._dirty and self._whole():
+            await cancel_and_wait(self._task)
+            if self._dirty and self._is_complete():
                 await self._write()
         await asyncio.to_thread(self._close)
 
     def _close(self) -> None:
         # Wait for the writer thread, which keeps running after its task is canceled.
-        with self._one_write:
+        with self._write_lock:
             self._closed = True
             self.folder.close()
 
@@ -428,22 +428,22 @@ class SnapshotWriter(ABC, Generic[T]):
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(max(self._interval, SHARE * self._took))
+            await asyncio.sleep(max(self._interval, WRITE_PAUSE_FACTOR * self._last_duration))
             written = self._written_at
             stale = written is None or not 0 <= self._wall() - written < self._refresh
-            if (self._dirty or stale) and self._whole():
+            if (self._dirty or stale) and self._is_complete():
                 await self._write()
 
     async def _write(self) -> None:
         self._dirty = False
-        began, wall = time.monotonic(), self._wall()
+        started, wall = time.monotonic(), self._wall()
         taking_over = predecessor.holds_locks()
         try:
-            await asyncio.to_thread(self._in_thread, self.make(), wall)
+            await asyncio.to_thread(self._locked_write, self.prepare_write(), wall)
         except (OSError, KeyFileError) as error:
             self._dirty = True
             if not (taking_over and isinstance(error, BlockingIOError)):
-                self._failed(error)
+                self._record_failure(error)
         except Exception as error:
             self._dirty = True
             self.fault = "internal error"
@@ -455,14 +455,14 @@ class SnapshotWriter(ABC, Generic[T]):
                 _log.info("state: writing to disk has recovered")
             self.fault = ""
             self._written_at = wall
-            self._took = time.monotonic() - began
+            self._last_duration = time.monotonic() - started
 
-    def _in_thread(self, write: Callable[[float], None], wall: float) -> None:
-        with self._one_write:
+    def _locked_write(self, write: Callable[[float], None], wall: float) -> None:
+        with self._write_lock:
             if not self._closed:
                 write(wall)
 
-    def _failed(self, error: OSError | KeyFileError) -> None:
+    def _record_failure(self, error: OSError | KeyFileError) -> None:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         self.fault = f"cannot be saved in {self.folder.path} ({reason})"
         self._log(logging.ERROR, str(reason), f"state: {self.fault}; traffic is not affected")
@@ -481,26 +481,26 @@ class BundleWriter(SnapshotWriter[T]):
         super().__init__(
             self._files, interval=self._INTERVAL, refresh=self._REFRESH, wall=time.time
         )
-        self._patient_until = time.monotonic() + self._HANDOVER_SECONDS
+        self._handover_deadline = time.monotonic() + self._HANDOVER_SECONDS
 
     @abstractmethod
-    def keep(self, wall: float) -> None:
+    def flush(self, now: float) -> None:
         """Write unsaved changes as quickly as possible. Runs in a thread."""
 
-    async def on_disk(self) -> None:
+    async def wait_until_saved(self) -> None:
         """Wait until the current state is on disk. Raises OSError."""
-        while self._whole() and not self._stopped:
-            patient = predecessor.holds_locks() or time.monotonic() <= self._patient_until
+        while self._is_complete() and not self._stopped:
+            in_handover = predecessor.holds_locks() or time.monotonic() <= self._handover_deadline
             try:
-                return await asyncio.to_thread(self._in_thread, self.keep, self._wall())
+                return await asyncio.to_thread(self._locked_write, self.flush, self._wall())
             except (OSError, KeyFileError) as error:
-                if not (patient and isinstance(error, BlockingIOError)):
+                if not (in_handover and isinstance(error, BlockingIOError)):
                     self.mark_dirty()
-                    self._failed(error)
+                    self._record_failure(error)
                     raise OSError(self.fault) from None
             await asyncio.sleep(0.1)
 
-    def missing(self) -> str:
+    def missing_reason(self) -> str:
         """Return a one-line explanation of why there is no valid file."""
         if self.fault:
             return f"desired: {self.fault}"

@@ -13,12 +13,12 @@ import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from smartgw.transport.sockets import unaccepted
+from smartgw.transport.sockets import accept_queue_length
 
 _BACKLOG = 4_096
-_ASIDE_SECONDS = 0.05
+_PAUSE_SECONDS = 0.05
 """Long enough for another worker to accept all queued connections."""
-BATCH = 8
+ACCEPT_BATCH_SIZE = 8
 """Connections to accept per socket and iteration, which saves 30% of their CPU time.
 
 Batching is used only while connections are queuing, because otherwise seven calls would fail for
@@ -27,18 +27,18 @@ each connection.
 _BATCH_SECONDS = 5.0
 
 
-def nearly_full(held: int, most: int) -> bool:
+def nearly_full(count: int, limit: int) -> bool:
     """Return whether other workers should accept new connections first.
 
     An eighth of the capacity is reserved in case no other worker can accept.
     """
-    return held >= most - most // 8
+    return count >= limit - limit // 8
 
 
 @dataclass(frozen=True, slots=True)
 class _Endpoint:
     socket: socket.socket
-    make: Callable[[], asyncio.Protocol]
+    protocol_factory: Callable[[], asyncio.Protocol]
 
 
 class Acceptor:
@@ -48,7 +48,7 @@ class Acceptor:
         self._loop = loop
         self._endpoints: list[_Endpoint] = []
         self._servers: list[asyncio.Server] = []
-        self._returning: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._resuming: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._batches: dict[_Endpoint, asyncio.Task[None]] = {}
 
     @property
@@ -57,55 +57,55 @@ class Acceptor:
         return bool(self._endpoints)
 
     async def add(
-        self, sockets: Iterable[socket.socket], make: Callable[[], asyncio.Protocol]
+        self, sockets: Iterable[socket.socket], protocol_factory: Callable[[], asyncio.Protocol]
     ) -> None:
         """Also accept on these sockets. `protocol_factory` returns the protocol of
         each connection.
         """
         for sock in sockets:
-            endpoint = _Endpoint(sock, make)
+            endpoint = _Endpoint(sock, protocol_factory)
             self._endpoints.append(endpoint)
-            if self._returning is None:
+            if self._resuming is None:
                 self._servers.append(await self._accept(endpoint))
 
     def close(self) -> None:
         """Stop accepting. Queued connections stay in the sockets for other processes."""
         self._endpoints.clear()
-        self._shut()
-        if self._returning is not None:
-            self._returning.cancel()
-            self._returning = None
+        self._close_servers()
+        if self._resuming is not None:
+            self._resuming.cancel()
+            self._resuming = None
 
-    def step_aside(self) -> None:
+    def pause_briefly(self) -> None:
         """Pause briefly, so that another worker can accept."""
-        if self._returning is None and self._endpoints:
-            self._shut()
-            self._returning = self._loop.call_later(_ASIDE_SECONDS, self._come_back)
+        if self._resuming is None and self._endpoints:
+            self._close_servers()
+            self._resuming = self._loop.call_later(_PAUSE_SECONDS, self._resume)
 
-    def keep_up(self) -> None:
+    def batch_if_queued(self) -> None:
         """Accept in batches for a few seconds on each socket where connections are queuing."""
-        if self._returning is not None:
+        if self._resuming is not None:
             return
         for endpoint in self._endpoints:
             running = self._batches.get(endpoint)
-            if (running is None or running.done()) and unaccepted(endpoint.socket) >= BATCH:
+            if (running is None or running.done()) and accept_queue_length(endpoint.socket) >= ACCEPT_BATCH_SIZE:
                 self._batches[endpoint] = self._loop.create_task(self._accept_batches(endpoint))
 
     async def _accept_batches(self, endpoint: _Endpoint) -> None:
-        more: list[asyncio.Server] = []
+        extra_servers: list[asyncio.Server] = []
         try:
             with contextlib.suppress(OSError):  # no descriptor is free
-                while len(more) < BATCH - 1:
-                    more.append(await self._accept(endpoint))
-                    self._servers.append(more[-1])
+                while len(extra_servers) < ACCEPT_BATCH_SIZE - 1:
+                    extra_servers.append(await self._accept(endpoint))
+                    self._servers.append(extra_servers[-1])
                 await asyncio.sleep(_BATCH_SECONDS)
         finally:
-            self._servers = [server for server in self._servers if server not in more]
-            for server in more:
+            self._servers = [server for server in self._servers if server not in extra_servers]
+            for server in extra_servers:
                 server.close()
 
-    def _come_back(self) -> None:
-        self._returning = self._loop.create_task(self._accept_all())
+    def _resume(self) -> None:
+        self._resuming = self._loop.create_task(self._accept_all())
 
     async def _accept_all(self) -> None:
         try:
@@ -113,20 +113,20 @@ class Acceptor:
                 self._servers.append(await self._accept(endpoint))
         except OSError:
             # No file descriptor is free. Try again after some connections have closed.
-            self._returning = None
-            self.step_aside()
+            self._resuming = None
+            self.pause_briefly()
         else:
-            self._returning = None
+            self._resuming = None
 
     async def _accept(self, endpoint: _Endpoint) -> asyncio.Server:
         sock = endpoint.socket.dup()
         try:
-            return await self._loop.create_server(endpoint.make, sock=sock, backlog=_BACKLOG)
+            return await self._loop.create_server(endpoint.protocol_factory, sock=sock, backlog=_BACKLOG)
         except BaseException:
             sock.close()
             raise
 
-    def _shut(self) -> None:
+    def _close_servers(self) -> None:
         for task in self._batches.values():
             task.cancel()
         for server in self._servers:

@@ -32,15 +32,15 @@ if ssl.OPENSSL_VERSION_INFO >= (3, 5):
     GROUPS[_X25519MLKEM768] = ""
 _HANDSHAKE, _CLIENT_HELLO = 22, 1
 _SERVER_NAME, _SUPPORTED_GROUPS, _KEY_SHARE = 0, 10, 51
-_RECORD_HEAD: Final = 5
-_MOST_BYTES: Final = 1 << 14
+_RECORD_HEADER_BYTES: Final = 5
+_MAX_RECORD_BYTES: Final = 1 << 14
 """Maximum size of a TLS record (RFC 8446 5.1). OpenSSL rejects a longer record by its header."""
-_BEFORE_SESSION: Final = _RECORD_HEAD + 4 + 2 + 32
+_SESSION_ID_OFFSET: Final = _RECORD_HEADER_BYTES + 4 + 2 + 32
 """Size of the record header, the message header, the version and the random value."""
-_pair: Final = Struct(">HH").unpack_from
+_unpack_pair: Final = Struct(">HH").unpack_from
 
 
-def restrict(context: ssl.SSLContext, group: int) -> None:
+def restrict_key_exchange(context: ssl.SSLContext, group: int) -> None:
     """Restrict a context to one of `GROUPS`."""
     if name := GROUPS[group]:
         context.set_ecdh_curve(name)
@@ -53,7 +53,7 @@ def has_hello(data: bytes) -> bool:
     if data[:1] != b"\x16":
         return bool(data)
     size = int.from_bytes(data[3:5])
-    return len(data) > _RECORD_HEAD and (size > _MOST_BYTES or len(data) >= _RECORD_HEAD + size)
+    return len(data) > _RECORD_HEADER_BYTES and (size > _MAX_RECORD_BYTES or len(data) >= _RECORD_HEADER_BYTES + size)
 
 
 def read_hello(hello: bytes) -> tuple[int, bytes]:
@@ -61,14 +61,14 @@ def read_hello(hello: bytes) -> tuple[int, bytes]:
 
     The group is the client's first with a key share, or else the first that it supports.
     """
-    shared, supported, name = _offers(hello)
+    shared, supported, name = _parse_hello(hello)
     for group in shared:
         if group in GROUPS:
             return group, name
     return _X25519 if _X25519 in supported and _X25519 in GROUPS else _SECP256R1, name
 
 
-def _offers(hello: bytes) -> tuple[list[int], list[int], bytes]:
+def _parse_hello(hello: bytes) -> tuple[list[int], list[int], bytes]:
     """Return the groups with a key share, all supported groups, and the server name.
 
     All three are empty if the message is malformed or spans several records.
@@ -76,32 +76,32 @@ def _offers(hello: bytes) -> tuple[list[int], list[int], bytes]:
     shared: list[int] = []
     supported: list[int] = []
     name = b""
-    end = _RECORD_HEAD + int.from_bytes(hello[3:5])
-    whole = end == _RECORD_HEAD + 4 + int.from_bytes(hello[6:9])
-    whole = whole and end <= min(len(hello), _RECORD_HEAD + _MOST_BYTES)
-    if not whole or hello[0] != _HANDSHAKE or hello[5] != _CLIENT_HELLO:
+    end = _RECORD_HEADER_BYTES + int.from_bytes(hello[3:5])
+    complete = end == _RECORD_HEADER_BYTES + 4 + int.from_bytes(hello[6:9])
+    complete = complete and end <= min(len(hello), _RECORD_HEADER_BYTES + _MAX_RECORD_BYTES)
+    if not complete or hello[0] != _HANDSHAKE or hello[5] != _CLIENT_HELLO:
         return shared, supported, name
-    place = _BEFORE_SESSION
+    offset = _SESSION_ID_OFFSET
     for width in (1, 2, 1):  # the session id, the cipher suites and the compression methods
-        place += width + int.from_bytes(hello[place : place + width])
-    place += 2
-    while place + 4 <= end:
-        kind, size = _pair(hello, place)
-        place += 4
-        last = min(place + size, end) - 1
+        offset += width + int.from_bytes(hello[offset : offset + width])
+    offset += 2
+    while offset + 4 <= end:
+        kind, size = _unpack_pair(hello, offset)
+        offset += 4
+        last = min(offset + size, end) - 1
         if kind == _SERVER_NAME:
-            name = hello[place + 5 : place + size]  # after two lengths and a type (RFC 6066 3)
+            name = hello[offset + 5 : offset + size]  # after two lengths and a type (RFC 6066 3)
         elif kind == _SUPPORTED_GROUPS:
             supported = [
-                int.from_bytes(hello[start : start + 2]) for start in range(place + 2, last, 2)
+                int.from_bytes(hello[start : start + 2]) for start in range(offset + 2, last, 2)
             ]
         elif kind == _KEY_SHARE:
-            start = place + 2
+            start = offset + 2
             while start + 4 <= last:
-                group, length = _pair(hello, start)
+                group, length = _unpack_pair(hello, start)
                 shared.append(group)
                 start += 4 + length
-        place += size
+        offset += size
     return shared, supported, name
 
 
@@ -147,26 +147,26 @@ class ServerCertificates:
         self._protocols = list(protocols)
         self._index = CertificateIndex()
         self._contexts: OrderedDict[tuple[Certificate, int], ssl.SSLContext] = OrderedDict()
-        self._first = {group: self._first_context(group) for group in GROUPS}
+        self._initial_contexts = {group: self._initial_context(group) for group in GROUPS}
 
-    def replace(self, gone: Iterable[Certificate], come: Iterable[Certificate]) -> None:
+    def replace(self, removed: Iterable[Certificate], added: Iterable[Certificate]) -> None:
         """Remove and add certificates. The cost does not depend on the total number."""
-        for certificate in gone:
+        for certificate in removed:
             self._index.remove(certificate)
             for group in GROUPS:
                 self._contexts.pop((certificate, group), None)
-        for certificate in come:
+        for certificate in added:
             self._index.add(certificate)
 
-    def search(self, find: Callable[[str], Iterable[Certificate]]) -> None:
+    def set_lookup(self, find: Callable[[str], Iterable[Certificate]]) -> None:
         """Also use the certificates that `find` returns for a hostname."""
         self._index.find_more = find
 
     def has_valid(self, hostname: str) -> bool:
         """Return whether a hostname has a certificate that clients accept now."""
-        return self.valid(hostname) is not None
+        return self.find_valid(hostname) is not None
 
-    def valid(self, hostname: str) -> Certificate | None:
+    def find_valid(self, hostname: str) -> Certificate | None:
         """Return the currently valid certificate for a hostname, or None."""
         now = time.time()
         found = self._index.best(hostname, now)
@@ -177,7 +177,7 @@ class ServerCertificates:
         group, name = read_hello(hello)
         # Selecting the context up front is cheaper than switching during the handshake.
         found = self._find(name.decode(), group) if name.isascii() and name else None
-        context = self._first[group] if found is None else found[1]
+        context = self._initial_contexts[group] if found is None else found[1]
         tls = context.wrap_bio(incoming, outgoing, server_side=True)
         assert isinstance(tls, ServerTls)
         if found is not None:
@@ -202,30 +202,30 @@ class ServerCertificates:
         """Return the certificate for a server name, and its context for a key exchange group."""
         now = time.time()
         while found := choose(self._index, name, self.base_domain, self._is_served, now):
-            context = self._context_of(found, group)
+            context = self._context_for(found, group)
             if context is not None:
                 return found, context
             self._index.remove(found)
         return None
 
-    def _context_of(self, certificate: Certificate, group: int) -> ssl.SSLContext | None:
+    def _context_for(self, certificate: Certificate, group: int) -> ssl.SSLContext | None:
         """Return the context for a certificate, or None if the certificate turns out to
         be invalid.
         """
         context = self._contexts.get((certificate, group))
         if context is None:
-            whole = certificate if certificate.wake is None else certificate.wake()
-            if whole is None:
+            loaded = certificate if certificate.load is None else certificate.load()
+            if loaded is None:
                 return None
             if len(self._contexts) >= _MAX_CONTEXTS:
                 self._contexts.popitem(last=False)
             context = self._contexts[certificate, group] = self._context(group)
-            load(context, whole.chain + whole.key)
+            load_pem(context, loaded.chain + loaded.key)
         else:
             self._contexts.move_to_end((certificate, group))
         return context
 
-    def _first_context(self, group: int) -> ssl.SSLContext:
+    def _initial_context(self, group: int) -> ssl.SSLContext:
         """Return the initial context for a key exchange group, used until the server name
         is known.
         """
@@ -244,11 +244,11 @@ class ServerCertificates:
         context.options |= ssl.OP_NO_RENEGOTIATION
         # With ECDSA, a session ticket costs more than the handshake that it saves.
         context.num_tickets = 0
-        restrict(context, group)
+        restrict_key_exchange(context, group)
         return context
 
 
-def load(context: ssl.SSLContext, pem: bytes) -> None:
+def load_pem(context: ssl.SSLContext, pem: bytes) -> None:
     """Load a PEM certificate and its key from memory into a context."""
     # OpenSSL loads only from files. An in-memory file never touches the disk, and is freed on
     # close.

@@ -8,16 +8,16 @@ import asyncio
 from http import HTTPStatus
 from typing import Final, cast
 
-from smartgw.base.errors import ANSWERS, REFUSED_MESSAGE, Reason
+from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
 from smartgw.transport import turns
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
     Exchange,
     UpstreamStream,
-    no_request,
+    placeholder_request,
 )
-from smartgw.transport.headers import LINK, add_hsts, parse_forward, switch_head
+from smartgw.transport.headers import PEER_HELLO, add_hsts, parse_forward, switch_head
 from smartgw.transport.sockets import has_unread, reset_on_close, unsent
 from smartgw.transport.timeouts import TimedDownstream
 from smartgw.transport.tls import TlsLayer
@@ -28,19 +28,19 @@ from smartgw_hosts.http.heads import (
     MessageRefused,
     ResponseHead,
     check_partial,
-    only_lengthens,
+    only_extends_line,
     parse_request,
 )
 from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
 
 _PHRASES: Final = {
     **{status.value: b" " + status.phrase.encode() for status in HTTPStatus},
-    **{answer.status: b" " + answer.phrase.encode() for answer in ANSWERS.values()},
+    **{answer.status: b" " + answer.phrase.encode() for answer in ERROR_SPECS.values()},
 }
 """Reason phrases for the responses that the gateway generates."""
-_HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0"
+_HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0"
 """The HTTP/2 preface and the first byte of the next frame, which clients send at once."""
-_HTTP2_SECONDS = 1.0
+_HTTP2_PREFACE_TIMEOUT = 1.0
 """Timeout for that byte. Without it, the request is refused as HTTP/1."""
 # Pipelined bytes to buffer during an exchange. Anything beyond that stays in the socket.
 _MAX_PIPELINED: Final = 65_536
@@ -60,15 +60,15 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_body",
         "_body_left",
         "_buffer",
-        "_choked",
+        "_write_paused",
         "_chunked_out",
         "_closing",
-        "_held",
-        "_late",
+        "_body_paused",
+        "_deferred",
         "_linger_end",
-        "_listening",
+        "_listener",
         "_processing",
-        "_sized",
+        "_has_length",
         "nonce",
         "transport",
     )
@@ -77,26 +77,26 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def __init__(
         self,
-        listening: Listener,
+        listener: Listener,
         scheme: bytes,
         client: str | None = None,
-        stranger: bool = False,
+        untrusted: bool = False,
     ) -> None:
         """For the arguments, see `ClientAddress`."""
-        super().__init__(listening.address(scheme, client, stranger), listening.handler, listening)
+        super().__init__(listener.address(scheme, client, untrusted), listener.handler, listener)
         self.nonce: object = None
-        self._listening = listening
+        self._listener = listener
         self._buffer = b""
         self._body: ChunkedBody | None = None
         self._body_left = 0
         self._chunked_out = False
-        self._choked = False
+        self._write_paused = False
         self._closing = False
-        self._held = False  # the receiver of the body has paused reading
-        self._late = b""
+        self._body_paused = False  # the receiver of the body has paused reading
+        self._deferred = b""
         self._linger_end = 0.0
         self._processing = False
-        self._sized = True
+        self._has_length = True
 
     # ---- asyncio.Protocol ----
 
@@ -106,20 +106,20 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._handler.flush_queue,
             buffered=isinstance(transport, TlsLayer),
         )
-        listening = self._listening
+        listener = self._listener
         if not self.client_address.connected(transport):
             # The client's address is unknown, and the client is no longer waiting for a response.
             self._handler.counters.connections_total += 1
             self._closing = True
             self.transport.abort()
             return
-        self.deadline = listening.loop.time() + listening.deadlines.head
-        if not listening.admit(self):
+        self.deadline = listener.loop.time() + listener.timeouts.head
+        if not listener.admit(self):
             # The response is small and the socket buffer is empty, so it is sent despite the close.
             self._closing = True
-            limit = listening.refusing_limit(self.client_address)
+            limit = listener.exceeded_limit(self.client_address)
             status, lines, body = self._handler.shed(self.client_address.peer, limit)
-            self.transport.write(_whole(status, [*lines, b"Connection: close"], body))
+            self.transport.write(_complete_response(status, [*lines, b"Connection: close"], body))
             self.transport.close()
 
     def data_received(self, data: bytes) -> None:
@@ -128,41 +128,41 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             if self._closing:
                 self._discard()
                 return
-            if self._choked:
+            if self._write_paused:
                 # The client is not reading its responses, so stop processing its requests.
                 self._buffer += data
                 self._pause()
                 return
             if self._buffer:
-                held, self._buffer = self._buffer, b""
-                data, before = held + data, data
-                if only_lengthens(held, before) and len(data) <= self._listening.bounds.head:
+                buffered, self._buffer = self._buffer, b""
+                data, received = buffered + data, data
+                if only_extends_line(buffered, received) and len(data) <= self._listener.bounds.head:
                     self._buffer = data
                     return
             else:
                 # The request header timeout starts at the first byte.
-                self.deadline = self._listening.loop.time() + self._listening.deadlines.head
-            self._heads(data)
+                self.deadline = self._listener.loop.time() + self._listener.timeouts.head
+            self._parse_requests(data)
         elif not exchange.request_done:
-            if self._late:
-                self._late += data
+            if self._deferred:
+                self._deferred += data
             else:
-                self._body_bytes(exchange, data)
+                self._process_body(exchange, data)
         else:
-            self._keep(self._buffer + data)
+            self._buffer_pipelined(self._buffer + data)
 
     def eof_received(self) -> bool | None:
-        while self._late:
-            self._feed_late()
+        while self._deferred:
+            self._process_deferred()
         exchange = self.exchange
-        if exchange is not None and not exchange.over:
+        if exchange is not None and not exchange.ended:
             if not exchange.request_done:
                 # The response may still reach a client that has only closed its sending side.
-                self._handler.give_up(
+                self._handler.fail(
                     exchange, Reason.BAD_REQUEST, "the connection ended within the body"
                 )
             else:
-                self._gone(exchange)
+                self._client_disconnected(exchange)
         elif self._buffer and not self._closing:
             self._refuse(Reason.BAD_REQUEST, "the connection ended within the head")
         # The transport closes after it has flushed its buffer.
@@ -170,21 +170,21 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         exchange = self.exchange
-        if exchange is not None and not exchange.over:
-            self._handler.run(exchange, self._gone)
-        self._listening.dismiss(self)
+        if exchange is not None and not exchange.ended:
+            self._handler.run(exchange, self._client_disconnected)
+        self._listener.remove(self)
 
     def pause_writing(self) -> None:
-        self._choked = True
+        self._write_paused = True
         exchange = self.exchange
         if exchange is not None and exchange.upstream is not None:
             exchange.upstream.pause_reading()
 
     def resume_writing(self) -> None:
-        self._choked = False
+        self._write_paused = False
         exchange = self.exchange
         if exchange is None:
-            self._go_on()
+            self._process_next()
         else:
             if exchange.status:
                 self.await_progress(written=False)
@@ -193,26 +193,26 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     # ---- reading requests ----
 
-    def _heads(self, data: bytes) -> None:
+    def _parse_requests(self, data: bytes) -> None:
         """Parse requests from `data` until one has to wait for its response."""
         if self._processing:
             self._buffer = data
             return
         self._processing = True
         try:
-            start, taken = 0, 0
+            start, parsed = 0, 0
             while start < len(data):
                 start = self._next_request(data, start)
                 if start < 0 or self._closing:
                     return
-                taken += 1
-                if taken == turns.MAX_REQUESTS and start < len(data):
+                parsed += 1
+                if parsed == turns.MAX_REQUESTS and start < len(data):
                     # Let other connections run before the remaining pipelined requests.
                     self._pause()
-                    self._listening.loop.call_soon(self._go_on)
-                elif self.exchange is None and not self._choked:
+                    self._listener.loop.call_soon(self._process_next)
+                elif self.exchange is None and not self._write_paused:
                     continue
-                self._keep(data[start:])
+                self._buffer_pipelined(data[start:])
                 return
         except Exception as error:  # the caller may be handling the previous request
             if self.exchange is None:
@@ -221,7 +221,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         finally:
             self._processing = False
 
-    def _keep(self, pipelined: bytes) -> None:
+    def _buffer_pipelined(self, pipelined: bytes) -> None:
         """Buffer the bytes after the current request, and pause reading if there are too many."""
         self._buffer = pipelined
         if len(pipelined) > _MAX_PIPELINED and not self._closing:
@@ -232,88 +232,88 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
         Return the index after the request, or -1 if nothing more can be parsed now.
         """
-        listening = self._listening
+        listener = self._listener
         begin = start
         if data[start : start + 2] == b"\r\n":
             start += 2  # RFC 9112 2.2: one leading empty line is allowed
         end = data.find(b"\r\n\r\n", start)
         handler = self._handler
-        bounds = listening.bounds if self.client_address.link is None else listening.link_bounds
+        bounds = listener.bounds if self.client_address.peer_connection is None else listener.peer_bounds
         try:
             if end < 0 or end - start > bounds.head:
                 check_partial(data[start:], bounds)
                 self._buffer = data[begin:]
                 return -1
             head = data[start:end]
-            if self.client_address.link is None:
+            if self.client_address.peer_connection is None:
                 names = handler.request_names
                 if self.client_address.trusted:
                     names = handler.trusted_request_names
                 request = parse_request(head, names, bounds)
             else:
                 request = parse_forward(head, handler.trusted_request_names, bounds)
-        except MessageRefused as refused:
+        except MessageRefused as error:
             rest = data[begin:]
-            if rest.startswith(_HTTP2):
-                self._speak_http2(rest)
-            elif _HTTP2.startswith(rest):
+            if rest.startswith(_HTTP2_PREFACE):
+                self._switch_to_http2(rest)
+            elif _HTTP2_PREFACE.startswith(rest):
                 self._buffer = rest
-                self.deadline = min(self.deadline, listening.loop.time() + _HTTP2_SECONDS)
-                listening.watch.hasten(self)
+                self.deadline = min(self.deadline, listener.loop.time() + _HTTP2_PREFACE_TIMEOUT)
+                listener.checker.schedule_if_near(self)
             else:
-                self._refuse(REFUSED_MESSAGE[refused.status], refused.reason)
+                self._refuse(PARSE_ERROR_REASONS[error.status], error.reason)
             return -1
-        now = listening.loop.time()
-        if request.noted and LINK in request.noted:
-            answer = self.client_address.open_link(request, listening.deadlines.keepalive)
-            if answer is not None:
-                listening.links.add(self)
+        now = listener.loop.time()
+        if request.captured and PEER_HELLO in request.captured:
+            body = self.client_address.accept_peer_handshake(request, listener.timeouts.keepalive)
+            if body is not None:
+                listener.peer_connections.add(self)
                 lines = [
                     b"Content-Type: text/plain",
                     b"Cache-Control: no-store",
-                    b"Content-Length: %d" % len(answer),
+                    b"Content-Length: %d" % len(body),
                 ]
-                self.transport.write(_whole(200, lines, answer))
-                self.deadline = now + listening.deadlines.keepalive
+                self.transport.write(_complete_response(200, lines, body))
+                self.deadline = now + listener.timeouts.keepalive
                 return end + 4
-        exchange = Exchange(self, request, now, listening.deadlines.response_head)
+        exchange = Exchange(self, request, now, listener.timeouts.response_head)
         self.exchange = exchange
         self._chunked_out = False
-        self.deadline = exchange.until
+        self.deadline = exchange.response_deadline
         end += 4
         length = request.length
         if length == 0:
             exchange.request_done = True
         else:
             if length == CHUNKED:
-                self._body = ChunkedBody(listening.bounds)
+                self._body = ChunkedBody(listener.bounds)
             self._body_left = length
-            end = self._first_body(exchange, data, end)
-            if exchange.over:
+            end = self._buffer_initial_body(exchange, data, end)
+            if exchange.ended:
                 return end
         self._handler.accept(exchange)
         return end
 
-    def _speak_http2(self, data: bytes) -> None:
+    def _switch_to_http2(self, data: bytes) -> None:
         """Switch to HTTP/2, because the connection began with its preface (RFC 9113 3.3)."""
         from smartgw.transport.downstream.http2_server import Http2Connection
 
-        successor = Http2Connection(self._listening, self.client_address)
+        successor = Http2Connection(self._listener, self.client_address)
         self._closing = True
-        self._listening.replace(self, successor)
+        self._listener.replace(self, successor)
         successor.take_over(self.transport.release(successor), data)
 
-    def _first_body(self, exchange: Exchange, data: bytes, start: int) -> int:
+    def _buffer_initial_body(self, exchange: Exchange, data: bytes, start: int) -> int:
         """Buffer the part of the body that arrived with the head. Return the index after it."""
         if self._body is not None:
             try:
-                payload, end, late = turns.feed(self._body, data, start)
+                payload, end, deferred = turns.feed_chunks(self._body, data, start)
             except MessageRefused as refused:
                 exchange.request.keep_alive = False
-                self._handler.turn_away(exchange, REFUSED_MESSAGE[refused.status], refused.reason)
+                self._handler.reject(exchange, PARSE_ERROR_REASONS[refused.status], refused.reason)
                 return len(data)
-            if late:
-                self._feed_later(late)
+            if deferred:
+                self._defer_chunks(deferred)
             if self._body.done:
                 self._handler.body_end(exchange, self._body.trailers)
         else:
@@ -323,7 +323,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             exchange.request_done = not self._body_left
         if payload:
             exchange.received = len(payload)
-            exchange.hold(payload)
+            exchange.buffer_body(payload)
             if exchange.pending_size > PENDING_LIMIT:
                 self._pause()
         if not exchange.request_done:
@@ -332,34 +332,34 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._body = None
         return end
 
-    def _feed_later(self, late: bytes) -> None:
+    def _defer_chunks(self, deferred: bytes) -> None:
         """Defer the remaining chunks to the next event loop iteration."""
-        self._late = late
+        self._deferred = deferred
         self._pause()
-        self._listening.loop.call_soon(self._feed_late)
+        self._listener.loop.call_soon(self._process_deferred)
 
-    def _feed_late(self) -> None:
+    def _process_deferred(self) -> None:
         """Process the deferred chunks."""
-        late, self._late = self._late, b""
+        deferred, self._deferred = self._deferred, b""
         exchange = self.exchange
-        if not late or exchange is None or exchange.request_done or exchange.over:
+        if not deferred or exchange is None or exchange.request_done or exchange.ended:
             return
-        if not self._held:
+        if not self._body_paused:
             self._resume()
-        self._handler.run(exchange, self._body_bytes, late)
+        self._handler.run(exchange, self._process_body, deferred)
 
-    def _body_bytes(self, exchange: Exchange, data: bytes) -> None:
+    def _process_body(self, exchange: Exchange, data: bytes) -> None:
         handler = self._handler
         body = self._body
         if body is not None:
             try:
-                payload, end, late = turns.feed(body, data, 0)
+                payload, end, deferred = turns.feed_chunks(body, data, 0)
             except MessageRefused as refused:
                 exchange.request.keep_alive = False
-                handler.give_up(exchange, REFUSED_MESSAGE[refused.status], refused.reason)
+                handler.fail(exchange, PARSE_ERROR_REASONS[refused.status], refused.reason)
                 return
-            if late:
-                self._feed_later(late)
+            if deferred:
+                self._defer_chunks(deferred)
             done, trailers = body.done, body.trailers
         else:
             payload = data[: self._body_left] if len(data) > self._body_left else data
@@ -370,23 +370,23 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if done:
             self._body = None
             if end < len(data):
-                self._keep(data[end:])
+                self._buffer_pipelined(data[end:])
             handler.body_end(exchange, trailers)
-            self.await_answer(exchange)
+            self.await_response(exchange)
         else:
             self.await_body(exchange)
 
     def _refuse(self, reason: Reason, detail: str) -> None:
         """Refuse a malformed request, and stop parsing this connection."""
-        exchange = Exchange(self, no_request(), self._listening.loop.time(), 0.0)
+        exchange = Exchange(self, placeholder_request(), self._listener.loop.time(), 0.0)
         self.exchange = exchange
-        self._handler.turn_away(exchange, reason, detail)
+        self._handler.reject(exchange, reason, detail)
 
     def unsent(self) -> int:
         return unsent(self.transport)
 
-    def is_choked(self) -> bool:
-        return self._choked
+    def is_write_blocked(self) -> bool:
+        return self._write_paused
 
     def expired(self) -> None:
         if self._closing or not self._buffer:
@@ -417,11 +417,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         close: bool = False,
     ) -> None:
         request = exchange.request
-        if close or not exchange.request_done or self._closing or self._listening.retiring:
+        if close or not exchange.request_done or self._closing or self._listener.retiring:
             request.keep_alive = False
         if self.client_address.hsts is not None:
             add_hsts(lines, self.client_address.hsts)
-        self._sized = length >= 0
+        self._has_length = length >= 0
         if length < 0:
             if request.version > HTTP_10:
                 self._chunked_out = True
@@ -435,20 +435,20 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             lines.append(b"Connection: close")
         elif request.version == HTTP_10:
             lines.append(b"Connection: keep-alive")
-        fields = b"\r\n".join(lines)
+        header_block = b"\r\n".join(lines)
         phrase = phrase or _PHRASES.get(status, b" ")
         if len(payload) <= JOIN_LIMIT:
             self.transport.post(
-                b"HTTP/1.1 %d%b\r\n%b\r\n\r\n%b" % (status, phrase, fields, payload)
+                b"HTTP/1.1 %d%b\r\n%b\r\n\r\n%b" % (status, phrase, header_block, payload)
             )
         else:
-            self.transport.write(b"HTTP/1.1 %d%b\r\n%b\r\n\r\n" % (status, phrase, fields))
+            self.transport.write(b"HTTP/1.1 %d%b\r\n%b\r\n\r\n" % (status, phrase, header_block))
             self.transport.write(payload)
         if done:
             self._end(exchange)
         else:
             self.await_progress(written=True)
-            if self._choked:
+            if self._write_paused:
                 self.pause_writing()  # the buffer may have filled before this upstream was known
 
     def send_body(self, payload: bytes) -> None:
@@ -466,7 +466,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._end(exchange)
 
     def reset(self) -> None:
-        if not self._chunked_out and not self._sized:
+        if not self._chunked_out and not self._has_length:
             # Without a length, only a reset tells the client that the response is incomplete.
             reset_on_close(self.transport)
         self._closing = True
@@ -474,9 +474,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.transport.abort()
 
     def upgrade(self, exchange: Exchange, head: ResponseHead, upstream: UpstreamStream) -> None:
-        listening = self._listening
+        listener = self._listener
         upgrade = exchange.upgrade or b""
-        relay = listening.new_relay(self, upstream, exchange)
+        relay = listener.new_relay(self, upstream, exchange)
         self.transport.write(switch_head(head, upgrade))
         up, leftover = upstream.take_over(relay.up)
         relay.join(self.transport.release(relay.down), up)
@@ -485,7 +485,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._closing = True
         # Resume first, because writing the early data may pause reading again.
         self._resume()
-        if self._choked:
+        if self._write_paused:
             relay.down.pause_writing()
         if leftover:
             relay.up.data_received(leftover)
@@ -493,11 +493,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             relay.down.data_received(early)
 
     @property
-    def following(self) -> bytes:
+    def pipelined(self) -> bytes:
         """The bytes that the client has sent after its current request."""
         return self._buffer
 
-    def give_away(
+    def hand_off(
         self, protocol: asyncio.Protocol, upgrade: bytes, headers: bytes
     ) -> asyncio.Transport:
         """Respond with 101 and pass the transport to `protocol`, so that it no longer counts as a
@@ -512,19 +512,19 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.exchange = None
         self._closing = True
         self._resume()
-        self._listening.dismiss(self)
+        self._listener.remove(self)
         return self.transport.release(protocol)
 
     def pause_reading(self) -> None:
         exchange = self.exchange
         if exchange is not None and not exchange.request_done:
-            self._held = True
+            self._body_paused = True
             self._pause()
 
     def resume_reading(self) -> None:
         if self.paused and not (self.exchange is not None and self.exchange.request_done):
-            self._held = False
-            if not self._late:
+            self._body_paused = False
+            if not self._deferred:
                 self._resume()
             if self.exchange is not None:
                 self.await_body(self.exchange)
@@ -535,49 +535,49 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Continue with the next request after a response, or close the connection."""
         self.exchange = None
         self._body = None
-        self._late = b""
-        listening = self._listening
+        self._deferred = b""
+        listener = self._listener
         if exchange.upgrade is not None and self._buffer:
             # Bytes after a rejected upgrade request are in the new protocol, and must not be
             # parsed.
             exchange.request.keep_alive = False
         if exchange.request.keep_alive:
-            self.deadline = listening.loop.time() + listening.deadlines.keepalive
-            self._go_on()
+            self.deadline = listener.loop.time() + listener.timeouts.keepalive
+            self._process_next()
             return
         self._closing = True
         unread, self._buffer = bool(self._buffer), b""
-        now = listening.loop.time()
-        self.deadline = now + listening.deadlines.response_body
-        if exchange.request_done and not unread and exchange.reason not in _UNREAD:
+        now = listener.loop.time()
+        self.deadline = now + listener.timeouts.response_body
+        if exchange.request_done and not unread and exchange.reason not in _REASONS_WITH_UNREAD_DATA:
             # Close together with the other writes of this iteration.
             self._linger_end = self.deadline
-            self._handler.flush_queue.make(self.transport.close)
+            self._handler.flush_queue.call_before_flush(self.transport.close)
             return
         # The client may still be sending. Closing now could cause a reset that discards the
         # response.
-        self.deadline = now + listening.deadlines.linger
-        self._linger_end = now + _LINGER_ROUNDS * listening.deadlines.linger
+        self.deadline = now + listener.timeouts.linger
+        self._linger_end = now + _LINGER_ROUNDS * listener.timeouts.linger
         if self.paused:
             self._resume()
         self.transport.write_eof()
 
-    def _go_on(self) -> None:
+    def _process_next(self) -> None:
         """Process the next request, unless the client does not read its responses."""
-        if self._choked or self._closing or self.exchange is not None:
+        if self._write_paused or self._closing or self.exchange is not None:
             return
         if self.paused:
             self._resume()
         if self._buffer and not self._processing:
             data, self._buffer = self._buffer, b""
-            self._heads(data)
+            self._parse_requests(data)
 
     def _discard(self) -> None:
         """Read and drop the rest of a request whose response has been sent."""
-        now = self._listening.loop.time()
-        self.deadline = min(now + self._listening.deadlines.linger, self._linger_end)
+        now = self._listener.loop.time()
+        self.deadline = min(now + self._listener.timeouts.linger, self._linger_end)
 
-    def _gone(self, exchange: Exchange) -> None:
+    def _client_disconnected(self, exchange: Exchange) -> None:
         self._closing = True
         self.exchange = None
         self._handler.downstream_lost(exchange)
@@ -588,11 +588,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Abort the connection and its exchange."""
         self.transport.abort()
 
-    def cut_short(self) -> None:
+    def abort_short_lived(self) -> None:
         """Close the connection after a long-lived exchange ends, or abort it for any other
         exchange.
         """
-        if self.exchange is not None and self.exchange.lasting:
+        if self.exchange is not None and self.exchange.long_lived:
             self.exchange.request.keep_alive = False
         else:
             self.abort()
@@ -611,16 +611,16 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.transport.pause_reading()
 
     def _resume(self) -> None:
-        self.paused = self._held = False
+        self.paused = self._body_paused = False
         if not self.transport.is_closing():
             self.transport.resume_reading()
 
 
-_UNREAD = frozenset(reason for reason, answer in ANSWERS.items() if answer.close)
+_REASONS_WITH_UNREAD_DATA = frozenset(reason for reason, answer in ERROR_SPECS.items() if answer.close)
 """Error reasons after which the client may still be sending data."""
 
 
-def _whole(status: int, lines: list[bytes], body: bytes) -> bytes:
+def _complete_response(status: int, lines: list[bytes], body: bytes) -> bytes:
     """Return a complete response that is not part of an exchange."""
     head = b"\r\n".join([b"HTTP/1.1 %d%b" % (status, _PHRASES[status]), *lines])
     return b"%b\r\n\r\n%b" % (head, body)

@@ -5,14 +5,14 @@ from typing import Final, cast
 
 import ngh2
 
-from smartgw.base.errors import REFUSED_MESSAGE, Reason
-from smartgw.base.fair_share import holder_of
+from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
+from smartgw.base.fair_share import connection_key
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import (
     Exchange,
     UpstreamStream,
-    no_request,
+    placeholder_request,
 )
 from smartgw.transport.headers import add_hsts
 from smartgw.transport.http2_fields import plain_fields, read_request, response_fields
@@ -31,13 +31,13 @@ from smartgw_hosts.http.http2_session import (
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import GrowingWindow
 
-_STREAMS: Final = 128
+_MAX_STREAMS: Final = 128
 # Initial flow control windows in bytes. They grow while the upstream keeps up with an upload.
 _STREAM_WINDOW: Final = 262_144
 _CONNECTION_WINDOW: Final = 1_048_576
-_NARROW: Final = 1_024
+_MIN_INITIAL_WINDOW: Final = 1_024
 """A client that intends to read its responses never starts with a smaller window."""
-_UNCOUNTED: Final = 524_288
+_FREE_UNREAD_BYTES: Final = 524_288
 """Unread bytes that each connection may buffer without being charged, enough for one download."""
 
 
@@ -52,37 +52,37 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     __slots__ = (
         "_frames",
-        "_head_due",
-        "_late",
+        "_head_deadline",
+        "_deferred",
         "_unread",
-        "_untaken",
+        "_unsent_bytes",
         "_window",
         "client_address",
         "deadline",
         "finished",
         "handler",
-        "listening",
+        "listener",
         "progressed",
     )
 
-    def __init__(self, listening: Listener, address: ClientAddress) -> None:
+    def __init__(self, listener: Listener, address: ClientAddress) -> None:
         super().__init__(
-            listening.handler.flush_queue,
-            listening.loop,
-            listening.bounds,
-            _STREAMS,
+            listener.handler.flush_queue,
+            listener.loop,
+            listener.bounds,
+            _MAX_STREAMS,
             (_STREAM_WINDOW, _CONNECTION_WINDOW),
         )
-        self.handler = listening.handler
-        self.listening = listening
+        self.handler = listener.handler
+        self.listener = listener
         self.client_address = address
         self.deadline = 0.0
         self.progressed = False
         self._frames = ReceivedFrames()
-        self._head_due = NEVER
-        self._late = b""
+        self._head_deadline = NEVER
+        self._deferred = b""
         self._window = _CONNECTION_WINDOW
-        self._unread = self._untaken = self.finished = 0
+        self._unread = self._unsent_bytes = self.finished = 0
 
     # ---- asyncio.Protocol ----
 
@@ -96,7 +96,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if not self.client_address.connected(transport):
             self.handler.counters.connections_total += 1
             self._end()
-        elif not self.listening.admit(self):
+        elif not self.listener.admit(self):
             self._terminate()
 
     def take_over(self, transport: asyncio.Transport, data: bytes) -> None:
@@ -106,8 +106,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.data_received(data)
 
     def data_received(self, data: bytes) -> None:
-        if self._late:
-            self._late += data
+        if self._deferred:
+            self._deferred += data
             self.transport.pause_reading()
         elif not self._closing:
             self._process(data)
@@ -119,76 +119,76 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if frames.error:
             self._terminate(frames.error)
             return
-        if frames.incomplete != (self._head_due < NEVER):
+        if frames.incomplete != (self._head_deadline < NEVER):
             self._await_head(frames.incomplete)
         if size < len(data):
-            self._late = data[size:]
+            self._deferred = data[size:]
             data = data[:size]
-            self.listening.turns.add(holder_of(self.client_address.peer), self)
+            self.listener.scheduler.add(connection_key(self.client_address.peer), self)
         super().data_received(data)
 
     def credit(self) -> None:
         """Allow one more request without delay, because a response has finished."""
         self._frames.credit()
 
-    def go_on(self) -> None:
+    def run_step(self) -> None:
         """Process the next batch of deferred frames."""
-        late, self._late = self._late, b""
+        deferred, self._deferred = self._deferred, b""
         if not self._closing:
-            self._process(late)
-        if self.progressed and self._takes_responses():
-            self.listening.turns.credit(holder_of(self.client_address.peer))
+            self._process(deferred)
+        if self.progressed and self._reads_responses():
+            self.listener.scheduler.credit(connection_key(self.client_address.peer))
         self.progressed = False
-        if not self._late and not self.transport.is_closing():
+        if not self._deferred and not self.transport.is_closing():
             self.transport.resume_reading()
 
-    def _takes_responses(self) -> bool:
-        window = self._h2.remote_settings.get(ngh2.Setting.INITIAL_WINDOW_SIZE, _NARROW)
-        return not self._closing and window >= _NARROW
+    def _reads_responses(self) -> bool:
+        window = self._h2.remote_settings.get(ngh2.Setting.INITIAL_WINDOW_SIZE, _MIN_INITIAL_WINDOW)
+        return not self._closing and window >= _MIN_INITIAL_WINDOW
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.listening.dismiss(self)
+        self.listener.remove(self)
         self._count_unread(0)
-        if self._late:
-            self.listening.turns.discard(holder_of(self.client_address.peer), self)
+        if self._deferred:
+            self.listener.scheduler.discard(connection_key(self.client_address.peer), self)
         self._end()
 
     # ---- received frames ----
 
-    def _begin(self, number: int, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
-        listening, handler = self.listening, self.handler
+    def _begin(self, number: int, headers: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
+        listener, handler = self.listener, self.handler
         stream = self._streams[number] = Http2Stream(self, self._h2, number)
         self.progressed = True
         trusted = self.client_address.trusted
         names = handler.trusted_request_names if trusted else handler.request_names
-        now = listening.loop.time()
-        refused: MessageRefused | None = None
+        now = listener.loop.time()
+        rejection: MessageRefused | None = None
         try:
-            request = read_request(fields, done, names, listening.bounds)
+            request = read_request(headers, done, names, listener.bounds)
         except MessageRefused as error:
-            refused = error
-            request = no_request()
+            rejection = error
+            request = placeholder_request()
             request.version = HTTP_2
-        exchange = Exchange(stream, request, now, listening.deadlines.response_head)
+        exchange = Exchange(stream, request, now, listener.timeouts.response_head)
         exchange.request_done = done
-        if refused is None and not (request.length or done or request.upgrade):
+        if rejection is None and not (request.length or done or request.upgrade):
             stream.await_end(exchange)
             return
         stream.begin(exchange)
-        if refused is not None:
-            handler.turn_away(exchange, REFUSED_MESSAGE[refused.status], refused.reason)
+        if rejection is not None:
+            handler.reject(exchange, PARSE_ERROR_REASONS[rejection.status], rejection.reason)
             return
         # A WebSocket uses as many resources as a connection, so it counts as a connection.
-        if request.upgrade and not listening.admit(stream):
-            exchange.detail = listening.refusing_limit(self.client_address).detail
-            handler.turn_away(exchange, Reason.OVERLOADED, exchange.detail)
+        if request.upgrade and not listener.admit(stream):
+            exchange.detail = listener.exceeded_limit(self.client_address).detail
+            handler.reject(exchange, Reason.OVERLOADED, exchange.detail)
             return
         try:
             handler.accept(exchange)  # called directly, because `run` costs more than a filter
         except Exception as error:
             handler.crashed(exchange, error)
 
-    def widen(self) -> None:
+    def grow_window(self) -> None:
         """Grow the window of the connection along with those of its streams.
 
         It grows twice as much, because the library reopens a window only when half of it has been
@@ -202,13 +202,13 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     # ---- data buffered for the client ----
 
-    def weigh(self) -> None:
+    def account_buffered(self) -> None:
         """Account for unread responses, and abort the connection if its address has too many.
 
         A flow control window cannot be revoked, so stalled uploads beyond the initial window count
         too.
         """
-        size = max(self._h2.queued_body_size(), self.finished) - _UNCOUNTED
+        size = max(self._h2.queued_body_size(), self.finished) - _FREE_UNREAD_BYTES
         if self._window > _CONNECTION_WINDOW and not self._closing:
             held = sum(stream.held for stream in self._streams.values())
             size = max(size, 0) + max(held - _CONNECTION_WINDOW, 0)
@@ -216,50 +216,50 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self._count_unread(max(size, 0))
 
     def _count_unread(self, size: int) -> None:
-        more = size - self._unread
-        if not more:
+        delta = size - self._unread
+        if not delta:
             return
-        room, holder = self.listening.unread, holder_of(self.client_address.peer)
-        if more < 0:
-            room.give_back(holder, -more)
+        memory, holder = self.listener.unread, connection_key(self.client_address.peer)
+        if delta < 0:
+            memory.release(holder, -delta)
         elif self.transport.is_closing():
             return
-        elif not room.take(holder, more):
+        elif not memory.reserve(holder, delta):
             self.count_flood()
             self.transport.abort()
             return
         self._unread = size
 
-    def hold_back(self, stream: SessionStream) -> None:
-        super().hold_back(stream)
-        self.weigh()
+    def apply_backpressure(self, stream: SessionStream) -> None:
+        super().apply_backpressure(stream)
+        self.account_buffered()
 
     def _flush(self) -> None:
         super()._flush()
         if self._unread:
-            self.weigh()
+            self.account_buffered()
 
     # ---- closing ----
 
     def _await_head(self, begun: bool) -> None:
         """Set the deadline for a partly received head, or clear it when the head is complete."""
-        listening = self.listening
-        self._head_due = listening.loop.time() + listening.deadlines.head if begun else NEVER
-        self._await_more()
+        listener = self.listener
+        self._head_deadline = listener.loop.time() + listener.timeouts.head if begun else NEVER
+        self._on_idle()
 
-    def _await_more(self) -> None:
+    def _on_idle(self) -> None:
         """Set the deadline for an idle connection or an incomplete head."""
-        listening = self.listening
-        idle = listening.loop.time() + listening.deadlines.keepalive
-        self.deadline = min(idle, self._head_due)
+        listener = self.listener
+        idle = listener.loop.time() + listener.timeouts.keepalive
+        self.deadline = min(idle, self._head_deadline)
 
     def _end(self) -> None:
         if not self._closing:
             self._closing = True
-            self.deadline = self.listening.loop.time() + self.listening.deadlines.linger
+            self.deadline = self.listener.loop.time() + self.listener.timeouts.linger
             self.transport.close()
             # The streams can send nothing more, although flushing may take until the deadline.
-            self._lose_streams()
+            self._close_streams()
 
     def count_flood(self) -> None:
         self.handler.counters.http2_floods += 1
@@ -270,15 +270,15 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         """Close the connection gracefully."""
         self.leave()
 
-    def cut_short(self) -> None:
+    def abort_short_lived(self) -> None:
         """Abort all but the long-lived streams, and close the connection when those end."""
         streams = self._streams.values()
-        short = [one for one in streams if one.exchange is None or not one.exchange.lasting]
-        if len(short) == len(streams):
+        short_lived = [stream for stream in streams if stream.exchange is None or not stream.exchange.long_lived]
+        if len(short_lived) == len(streams):
             self.abort()
             return
         self.leave()
-        for stream in short:
+        for stream in short_lived:
             self._reset(stream.number, INTERNAL_ERROR)
 
     def abort(self) -> None:
@@ -290,21 +290,21 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
         Streams have their own deadlines.
         """
-        deadlines = self.listening.deadlines
-        before, self._untaken = self._untaken, 0
-        if self._closing or (self._leaving and not self._streams):
+        deadlines = self.listener.timeouts
+        previous, self._unsent_bytes = self._unsent_bytes, 0
+        if self._closing or (self._draining and not self._streams):
             self.transport.abort()
-        elif self.deadline >= self._head_due:
+        elif self.deadline >= self._head_deadline:
             self._terminate()
         elif not self._streams:
             self.deadline = now + deadlines.linger
             self.leave()
-        elif any(not stream.said for stream in self._streams.values()):
-            self._await_more()
+        elif any(not stream.response_done for stream in self._streams.values()):
+            self._on_idle()
         else:
-            self._untaken = self._h2.queued_body_size() + unsent(self.transport)
-            self.deadline = min(now + deadlines.response_body, self._head_due)
-            if self._untaken == before:
+            self._unsent_bytes = self._h2.queued_body_size() + unsent(self.transport)
+            self.deadline = min(now + deadlines.response_body, self._head_deadline)
+            if self._unsent_bytes == previous:
                 self.transport.abort()
 
 
@@ -315,34 +315,34 @@ class Http2Stream(TimedDownstream):
     """
 
     __slots__ = (
-        "_bodiless",
+        "_bodyless_exchange",
         "_connection",
         "_h2",
-        "_part",
+        "_largest_chunk",
         "_relay",
         "_window",
         "held",
         "number",
-        "said",
+        "response_done",
     )
 
     def __init__(self, connection: Http2Connection, h2: ngh2.Connection, number: int) -> None:
-        super().__init__(connection.client_address, connection.handler, connection.listening)
+        super().__init__(connection.client_address, connection.handler, connection.listener)
         self.number = number
-        self.said = False
+        self.response_done = False
         self.deadline = NEVER
         self._connection = connection
         self._h2 = h2
-        self._bodiless: Exchange | None = None
-        self.held = self._part = 0
+        self._bodyless_exchange: Exchange | None = None
+        self.held = self._largest_chunk = 0
         self._relay: asyncio.Protocol | None = None
         self._window: GrowingWindow | None = None
 
     def begin(self, exchange: Exchange) -> None:
         """Start an exchange on this stream."""
         self.exchange = exchange
-        self.deadline = exchange.until
-        self._connection.listening.watch.add(self)
+        self.deadline = exchange.response_deadline
+        self._connection.listener.checker.add(self)
         if not exchange.request_done:
             self.await_body(exchange)
 
@@ -352,37 +352,37 @@ class Http2Stream(TimedDownstream):
         A body would make the request malformed, and a host must not process it before that is
         known.
         """
-        self._bodiless = exchange
-        listening = self._connection.listening
-        self.deadline = listening.loop.time() + listening.deadlines.request_body
-        listening.watch.add(self)
+        self._bodyless_exchange = exchange
+        listener = self._connection.listener
+        self.deadline = listener.loop.time() + listener.timeouts.request_body
+        listener.checker.add(self)
 
     # ---- what the client sends ----
 
     def take_body(self, payload: bytes, done: bool) -> None:
         """Process a part of the request body."""
         exchange, relay = self.exchange, self._relay
-        if exchange is not None and not exchange.over:
+        if exchange is not None and not exchange.ended:
             handler = self._connection.handler
             if payload and not exchange.request.length:
                 # The WebSocket is not open yet, so the host would parse this data as another
                 # request.
                 detail = "the request must not have a body"
-                handler.run(exchange, handler.give_up, Reason.BAD_REQUEST, detail)
+                handler.run(exchange, handler.fail, Reason.BAD_REQUEST, detail)
             elif payload:
                 handler.run(exchange, handler.body, payload)
         elif relay is not None and payload:
             relay.data_received(payload)
         if payload:
             self._connection.progressed = True
-        self._connection.took(self, len(payload))
+        self._connection.consume(self, len(payload))
         if self.paused:
-            self._connection.weigh()
-        if not done and not self.said and self._connection.has(self):
+            self._connection.account_buffered()
+        if not done and not self.response_done and self._connection.is_stream_open(self):
             self._grow_window(len(payload))
         if done:
             self.take_end([])
-        elif exchange is not None and not exchange.over:
+        elif exchange is not None and not exchange.ended:
             self.await_body(exchange)
 
     @property
@@ -392,19 +392,19 @@ class Http2Stream(TimedDownstream):
 
     def _grow_window(self, received: int) -> None:
         """Let the client send more at once, as long as the upstream keeps up."""
-        listening = self._connection.listening
+        listener = self._connection.listener
         window = self._window
         if window is None:
-            holder = holder_of(self.client_address.peer)
-            window = GrowingWindow(listening.windows, holder, _STREAM_WINDOW)
+            holder = connection_key(self.client_address.peer)
+            window = GrowingWindow(listener.windows, holder, _STREAM_WINDOW)
             self._window = window
-        if window.passed(received, paused=self.paused, now=listening.loop.time()):
+        if window.record_received(received, paused=self.paused, now=listener.loop.time()):
             self._h2.set_local_window_size(window.size, stream_id=self.number)
-            self._connection.widen()
+            self._connection.grow_window()
 
     def take_end(self, trailers: list[bytes]) -> None:
         """Process the end of the request."""
-        waiting, self._bodiless = self._bodiless, None
+        waiting, self._bodyless_exchange = self._bodyless_exchange, None
         if waiting is not None:
             waiting.request_done = True
             self.begin(waiting)
@@ -417,23 +417,23 @@ class Http2Stream(TimedDownstream):
         elif exchange is not None and not exchange.request_done:
             handler = self._connection.handler
             handler.run(exchange, handler.body_end, trailers)
-            self.await_answer(exchange)
+            self.await_response(exchange)
 
     def lost(self) -> None:
         """Handle the end of the stream. If the exchange is not over, the client has aborted it."""
         if self._window is not None:
             self._window.close()
         exchange, relay = self.exchange, self._relay
-        if self.said:
+        if self.response_done:
             self._connection.credit()
-            self._connection.finished -= self._part
+            self._connection.finished -= self._largest_chunk
         else:
-            self._forget()
+            self._release()
         # Both refer to this stream. That cycle would keep the connection and its unsent data.
-        self._relay = self._bodiless = None
+        self._relay = self._bodyless_exchange = None
         if relay is not None:
             relay.connection_lost(None)
-        elif exchange is not None and not exchange.over:
+        elif exchange is not None and not exchange.ended:
             self._connection.handler.run(exchange, self._connection.handler.downstream_lost)
 
     def pause_reading(self) -> None:
@@ -470,23 +470,23 @@ class Http2Stream(TimedDownstream):
         self._h2.send_response(self.number, fields, end_stream=done and not payload)
         if payload:
             self._h2.send_data(self.number, payload, end_stream=done)
-            self._part = len(payload)
+            self._largest_chunk = len(payload)
         connection.flush_soon()
-        if connection.listening.retiring:
+        if connection.listener.retiring:
             connection.leave()
         if done:
             self._finish(exchange)
         else:
             self.await_progress(written=True)
-            connection.weigh()
+            connection.account_buffered()
 
     def send_body(self, payload: bytes) -> None:
         connection = self._connection
         self._h2.send_data(self.number, payload)
-        self._part = max(self._part, len(payload))
+        self._largest_chunk = max(self._largest_chunk, len(payload))
         connection.flush_soon()
         self.await_progress(written=True)
-        connection.hold_back(self)
+        connection.apply_backpressure(self)
 
     def send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
         if fields := plain_fields(trailers):
@@ -503,10 +503,10 @@ class Http2Stream(TimedDownstream):
         self._reset(REFUSED_STREAM)
 
     def _reset(self, error: int) -> None:
-        if not self.said:
-            self.said = True
-            self._part = 0
-        self._forget()
+        if not self.response_done:
+            self.response_done = True
+            self._largest_chunk = 0
+        self._release()
         self._h2.reset_stream(self.number, error)
         self._connection.flush_soon()
 
@@ -520,18 +520,18 @@ class Http2Stream(TimedDownstream):
             (upstream.pause_reading if blocked else upstream.resume_reading)()
 
     def _finish(self, exchange: Exchange) -> None:
-        self.said = True
-        self._connection.finished += self._part
-        self._connection.weigh()
-        self._forget()
+        self.response_done = True
+        self._connection.finished += self._largest_chunk
+        self._connection.account_buffered()
+        self._release()
         if not exchange.request_done:
-            self._connection.want_no_more(self)
+            self._connection.stop_receiving(self)
 
-    def _forget(self) -> None:
+    def _release(self) -> None:
         self.exchange = None
         if self.paused:
             self._connection.resume(self)
-        self._connection.listening.dismiss(self)
+        self._connection.listener.remove(self)
 
     # ---- WebSockets ----
 
@@ -541,7 +541,7 @@ class Http2Stream(TimedDownstream):
         The gateway itself has checked the host's WebSocket handshake.
         """
         connection = self._connection
-        relay = connection.listening.new_relay(self, upstream, exchange)
+        relay = connection.listener.new_relay(self, upstream, exchange)
         lines = [line for line in head.lines if not line.lower().startswith(_ACCEPT)]
         self._h2.send_response(self.number, response_fields(200, lines))
         connection.flush_soon()
@@ -555,7 +555,7 @@ class Http2Stream(TimedDownstream):
     def close_idle(self) -> None:
         """Do nothing: the connection closes its streams."""
 
-    def cut_short(self) -> None:
+    def abort_short_lived(self) -> None:
         """Do nothing: the connection aborts its streams."""
 
     def abort(self) -> None:
@@ -567,11 +567,11 @@ class Http2Stream(TimedDownstream):
     def unsent(self) -> int:
         return self._h2.queued_body_size(self.number) + unsent(self._connection.transport)
 
-    def is_choked(self) -> bool:
+    def is_write_blocked(self) -> bool:
         return self.unsent() > 0
 
     def expired(self) -> None:
-        if self._bodiless is not None:
+        if self._bodyless_exchange is not None:
             self.reset()
 
 

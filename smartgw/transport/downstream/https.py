@@ -15,25 +15,25 @@ class HttpsServer:
     `hsts`: seconds for Strict-Transport-Security, or None.
     """
 
-    def __init__(self, listening: Listener, certificates: ServerCertificates) -> None:
+    def __init__(self, listener: Listener, certificates: ServerCertificates) -> None:
         self.hsts: int | None = None
         self._accept = certificates.accept
-        self._handshakes = Handshakes(listening)
+        self._handshakes = Handshakes(listener)
 
     def protocol(
-        self, listening: Listener, scheme: bytes, client: str | None = None, stranger: bool = False
+        self, listener: Listener, scheme: bytes, client: str | None = None, untrusted: bool = False
     ) -> asyncio.Protocol:
         """Return the protocol of a new connection. For the arguments, see `Http1Downstream`."""
 
-        def speak(tls: ServerTls) -> asyncio.Protocol:
-            spoken: Http1Downstream | Http2Connection
+        def select_protocol(tls: ServerTls) -> asyncio.Protocol:
+            connection: Http1Downstream | Http2Connection
             if tls.selected_alpn_protocol() == "h2":
-                spoken = Http2Connection(listening, listening.address(scheme, client, stranger))
+                connection = Http2Connection(listener, listener.address(scheme, client, untrusted))
             else:
-                spoken = Http1Downstream(listening, scheme, client, stranger)
-            spoken.client_address.certificate = tls.certificate
-            spoken.client_address.server_name = tls.server_name
-            spoken.client_address.hsts = self.hsts
-            return spoken
+                connection = Http1Downstream(listener, scheme, client, untrusted)
+            connection.client_address.certificate = tls.certificate
+            connection.client_address.server_name = tls.server_name
+            connection.client_address.hsts = self.hsts
+            return connection
 
-        return TlsTransport(self._handshakes, self._accept, speak, client)
+        return TlsTransport(self._handshakes, self._accept, select_protocol, client)

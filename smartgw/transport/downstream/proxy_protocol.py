@@ -10,20 +10,20 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import cast
 
-from smartgw.transport.client_address import address_of
+from smartgw.transport.client_address import remote_address
 from smartgw.transport.downstream.listener import Listener
 
-Make = Callable[[Listener, bytes, str | None, bool], asyncio.Protocol]
+ProtocolFactory = Callable[[Listener, bytes, str | None, bool], asyncio.Protocol]
 """Creates the protocol that follows the header. For the arguments, see `Http1Downstream`."""
 
-_V1 = b"PROXY "
-_V2 = b"\r\n\r\n\x00\r\nQUIT\n"
-_V1_BYTES = 107
-_V2_BYTES = 2_048
+_V1_SIGNATURE = b"PROXY "
+_V2_SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
+_MAX_V1_BYTES = 107
+_MAX_V2_BYTES = 2_048
 """Maximum size of addresses and type-length-values. Some load balancers send certificate names."""
 
 
-class ProxyHeaderRefused(ValueError):
+class InvalidProxyHeader(ValueError):
     """The connection did not begin with a valid PROXY header."""
 
 
@@ -42,24 +42,24 @@ class ProxyHeader:
     local: bool = False
 
 
-def read(data: bytes) -> ProxyHeader | None:
+def parse_proxy_header(data: bytes) -> ProxyHeader | None:
     """Return the header at the start of `data`, or None if it is incomplete.
 
     Raises:
-        ProxyHeaderRefused: `data` is not the start of a header.
+        InvalidProxyHeader: `data` is not the start of a header.
     """
-    if data[: len(_V2)] == _V2[: len(data)]:
-        return _version_2(data)
-    if data[: len(_V1)] == _V1[: len(data)]:
-        return _version_1(data)
-    raise ProxyHeaderRefused("the connection does not start with a PROXY protocol header")
+    if data[: len(_V2_SIGNATURE)] == _V2_SIGNATURE[: len(data)]:
+        return _parse_v2(data)
+    if data[: len(_V1_SIGNATURE)] == _V1_SIGNATURE[: len(data)]:
+        return _parse_v1(data)
+    raise InvalidProxyHeader("the connection does not start with a PROXY protocol header")
 
 
-def _version_1(data: bytes) -> ProxyHeader | None:
-    end = data.find(b"\r\n", 0, _V1_BYTES)
+def _parse_v1(data: bytes) -> ProxyHeader | None:
+    end = data.find(b"\r\n", 0, _MAX_V1_BYTES)
     if end < 0:
-        if len(data) >= _V1_BYTES:
-            raise ProxyHeaderRefused("the PROXY v1 header is longer than 107 bytes")
+        if len(data) >= _MAX_V1_BYTES:
+            raise InvalidProxyHeader("the PROXY v1 header is longer than 107 bytes")
         return None
     words = data[:end].split(b" ")
     size = end + 2
@@ -71,31 +71,31 @@ def _version_1(data: bytes) -> ProxyHeader | None:
     }
     family = families.get(words[1])
     if family is None or len(words) != 6:
-        raise ProxyHeaderRefused(
+        raise InvalidProxyHeader(
             "the PROXY v1 header must be UNKNOWN, or TCP4 or TCP6 followed by four values"
         )
     try:
         client = family(words[2].decode("ascii"))
         family(words[3].decode("ascii"))
     except ValueError:
-        raise ProxyHeaderRefused(
+        raise InvalidProxyHeader(
             "an address in the PROXY v1 header does not match its address family"
         ) from None
     if not all(word.isdigit() and len(word) <= 5 and int(word) < 65_536 for word in words[4:6]):
-        raise ProxyHeaderRefused("a port in the PROXY v1 header is not a number below 65536")
-    return ProxyHeader(_plain(client), size)
+        raise InvalidProxyHeader("a port in the PROXY v1 header is not a number below 65536")
+    return ProxyHeader(_normalized(client), size)
 
 
-def _version_2(data: bytes) -> ProxyHeader | None:
+def _parse_v2(data: bytes) -> ProxyHeader | None:
     if len(data) < 16:
         return None
     version, command = data[12] >> 4, data[12] & 15
     family = data[13]
     length = int.from_bytes(data[14:16], "big")
     if version != 2 or command > 1:
-        raise ProxyHeaderRefused("the PROXY v2 header has an unsupported version or command")
-    if length > _V2_BYTES:
-        raise ProxyHeaderRefused(f"the PROXY v2 header is longer than {_V2_BYTES} bytes")
+        raise InvalidProxyHeader("the PROXY v2 header has an unsupported version or command")
+    if length > _MAX_V2_BYTES:
+        raise InvalidProxyHeader(f"the PROXY v2 header is longer than {_MAX_V2_BYTES} bytes")
     size = 16 + length
     if len(data) < size:
         return None
@@ -106,11 +106,11 @@ def _version_2(data: bytes) -> ProxyHeader | None:
         # The specification says to use the socket's address if the family is unknown.
         return ProxyHeader(None, size)
     if length < 2 * octets + 4:
-        raise ProxyHeaderRefused("the PROXY v2 header is too short for its addresses")
-    return ProxyHeader(_plain(ip_address(data[16 : 16 + octets])), size)
+        raise InvalidProxyHeader("the PROXY v2 header is too short for its addresses")
+    return ProxyHeader(_normalized(ip_address(data[16 : 16 + octets])), size)
 
 
-def _plain(client: IPv4Address | IPv6Address) -> str:
+def _normalized(client: IPv4Address | IPv6Address) -> str:
     mapped = client.ipv4_mapped if isinstance(client, IPv6Address) else None
     return str(mapped or client)
 
@@ -118,56 +118,56 @@ def _plain(client: IPv4Address | IPv6Address) -> str:
 class ProxyPreface(asyncio.Protocol):
     """Reads the PROXY header of a new connection, then hands over to the real protocol."""
 
-    __slots__ = ("_buffer", "_listening", "_make", "_scheme", "deadline", "transport")
+    __slots__ = ("_buffer", "_listener", "_protocol_factory", "_scheme", "deadline", "transport")
 
     transport: asyncio.Transport
 
-    def __init__(self, listening: Listener, scheme: bytes, make: Make) -> None:
-        self._listening = listening
+    def __init__(self, listener: Listener, scheme: bytes, protocol_factory: ProtocolFactory) -> None:
+        self._listener = listener
         self._scheme = scheme
-        self._make = make
+        self._protocol_factory = protocol_factory
         self._buffer = b""
-        self.deadline = listening.loop.time() + listening.deadlines.head
+        self.deadline = listener.loop.time() + listener.timeouts.head
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
-        peer = address_of(transport)
-        if self._listening.forwarded.trusts(peer) and self._listening.has_place():
-            self._listening.prefaces.add(self.transport)
-            self._listening.watch.add(self)
+        peer = remote_address(transport)
+        if self._listener.forwarded.trusts(peer) and self._listener.has_capacity():
+            self._listener.prefaces.add(self.transport)
+            self._listener.checker.add(self)
         else:
             # An untrusted sender could claim any address. No HTTP request exists yet to respond to.
-            self._listening.handler.counters.connections_rejected += 1
+            self._listener.handler.counters.connections_rejected += 1
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
         data = self._buffer + data
         try:
-            header = read(data)
-        except ProxyHeaderRefused:
-            self._listening.handler.counters.connections_rejected += 1
+            header = parse_proxy_header(data)
+        except InvalidProxyHeader:
+            self._listener.handler.counters.connections_rejected += 1
             self.transport.abort()
             return
         if header is None:
             self._buffer = data
             return
-        self._dismiss()
+        self._unregister()
         # Without a client address, use the load balancer's, but ignore forwarding headers.
-        stranger = header.client is None and not header.local
-        downstream = self._make(self._listening, self._scheme, header.client, stranger)
+        untrusted = header.client is None and not header.local
+        downstream = self._protocol_factory(self._listener, self._scheme, header.client, untrusted)
         self.transport.set_protocol(downstream)
         downstream.connection_made(self.transport)
         if header.size < len(data):
             downstream.data_received(data[header.size :])
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._dismiss()
+        self._unregister()
 
-    def _dismiss(self) -> None:
-        self._listening.watch.discard(self)
-        self._listening.prefaces.discard(self.transport)
+    def _unregister(self) -> None:
+        self._listener.checker.discard(self)
+        self._listener.prefaces.discard(self.transport)
 
     def expire(self, now: float) -> None:
         """Close the connection, because the header did not arrive in time."""
-        self._dismiss()
+        self._unregister()
         self.transport.abort()

@@ -8,17 +8,17 @@ import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
-from smartgw.base.fair_share import holder_of, may_have_more
+from smartgw.base.fair_share import connection_key, can_acquire_share
 from smartgw.base.os import descriptors
 from smartgw.base.telemetry.counters import HandshakeFault
-from smartgw.transport.client_address import address_of
+from smartgw.transport.client_address import remote_address
 from smartgw.transport.downstream.certificates import ServerTls, has_hello
 from smartgw.transport.downstream.listener import Listener
-from smartgw.transport.tls import TlsLayer, at_once
+from smartgw.transport.tls import TlsLayer, batch_size
 
-MOST_HANDSHAKES: Final = 500
+MAX_HANDSHAKES: Final = 500
 """Maximum number of unfinished client handshakes in a process. Each takes 50 KiB."""
-_MAX_WAITING: Final = 65_536
+_MAX_BUFFERED_BYTES: Final = 65_536
 _ANSWERED: Final = "+"
 """Suffix of the queue key for clients that have replied, which skip ahead of new handshakes."""
 
@@ -30,91 +30,91 @@ class Handshakes:
     too many, a new connection evicts the oldest from its own address, or else the oldest overall.
     """
 
-    def __init__(self, listening: Listener) -> None:
-        self._listening = listening
-        self._counters = listening.handler.counters
-        self.loop = listening.loop
-        self.flush_queue = listening.handler.flush_queue
-        self._prefaces = listening.prefaces
+    def __init__(self, listener: Listener) -> None:
+        self._listener = listener
+        self._counters = listener.handler.counters
+        self.loop = listener.loop
+        self.flush_queue = listener.handler.flush_queue
+        self._prefaces = listener.prefaces
         self._unfinished: dict[TlsTransport, None] = {}
-        self._by_holder: dict[str, dict[TlsTransport, None]] = {}
+        self._by_client: dict[str, dict[TlsTransport, None]] = {}
 
     def begin(self, connection: "TlsTransport") -> None:
         """Add a new connection, possibly evicting another."""
-        if not self._listening.has_place():
+        if not self._listener.has_capacity():
             self._counters.connections_rejected += 1
-            self._counters.capacity_rejected[self._listening.refusing_limit()] += 1
+            self._counters.capacity_rejected[self._listener.exceeded_limit()] += 1
             connection.transport.abort()
             return
-        if crowd := self._crowd(connection.holder):
-            self.fail(next(iter(crowd)), HandshakeFault.OVERLOADED)
+        if candidates := self._eviction_candidates(connection.client_key):
+            self.fail(next(iter(candidates)), HandshakeFault.OVERLOADED)
         self._unfinished[connection] = None
-        self._by_holder.setdefault(connection.holder, {})[connection] = None
+        self._by_client.setdefault(connection.client_key, {})[connection] = None
         self._prefaces.add(connection.transport)
-        connection.deadline = self._listening.loop.time() + self._listening.deadlines.head
-        self._listening.watch.add(connection)
+        connection.deadline = self._listener.loop.time() + self._listener.timeouts.head
+        self._listener.checker.add(connection)
 
-    def _crowd(self, holder: str) -> dict["TlsTransport", None] | None:
+    def _eviction_candidates(self, client_key: str) -> dict["TlsTransport", None] | None:
         """Return the connections whose oldest must be evicted for this client, or None."""
-        own = self._by_holder.get(holder)
-        held = 0 if own is None else len(own)
-        fair = may_have_more(MOST_HANDSHAKES, len(self._unfinished), held)
-        return None if fair and self._listening.has_place(held) else own or self._unfinished
+        from_client = self._by_client.get(client_key)
+        pending = 0 if from_client is None else len(from_client)
+        fair = can_acquire_share(MAX_HANDSHAKES, len(self._unfinished), pending)
+        return None if fair and self._listener.has_capacity(pending) else from_client or self._unfinished
 
     def queue(self, connection: "TlsTransport", answered: bool) -> None:
         """Schedule the next step of a connection's handshake."""
-        holder = connection.holder
-        self._listening.turns.add(holder + _ANSWERED if answered else holder, connection)
+        client_key = connection.client_key
+        self._listener.scheduler.add(client_key + _ANSWERED if answered else client_key, connection)
 
-    def fail(self, connection: "TlsTransport", fault: HandshakeFault) -> None:
+    def fail(self, connection: "TlsTransport", reason: HandshakeFault) -> None:
         """Close a connection after a failed handshake."""
-        self.count(connection, fault)
+        self.record_failure(connection, reason)
         connection.transport.abort()
 
-    def count(self, connection: "TlsTransport", fault: HandshakeFault) -> None:
+    def record_failure(self, connection: "TlsTransport", reason: HandshakeFault) -> None:
         """Remove and count a connection whose handshake failed. Further calls do nothing."""
         if connection in self._unfinished:
-            self._counters.tls_handshake_failures[fault] += 1
-            self.leave(connection)
+            self._counters.tls_handshake_failures[reason] += 1
+            self.remove(connection)
 
     def finish(self, connection: "TlsTransport") -> None:
         """Remove a connection after its handshake, so that HTTP can begin."""
         self._counters.tls_handshakes += 1
-        self._listening.turns.credit(connection.holder)
-        self._listening.turns.credit(connection.holder + _ANSWERED)
-        self.leave(connection)
+        self._listener.scheduler.credit(connection.client_key)
+        self._listener.scheduler.credit(connection.client_key + _ANSWERED)
+        self.remove(connection)
 
-    def leave(self, connection: "TlsTransport") -> None:
+    def remove(self, connection: "TlsTransport") -> None:
         """Remove a connection. Unknown connections are ignored."""
         if connection not in self._unfinished:
             return
         del self._unfinished[connection]
-        self._listening.watch.discard(connection)
+        self._listener.checker.discard(connection)
         self._prefaces.discard(connection.transport)
-        self._listening.turns.discard(connection.holder, connection)
-        self._listening.turns.discard(connection.holder + _ANSWERED, connection)
-        own = self._by_holder[connection.holder]
-        del own[connection]
-        if not own:
-            del self._by_holder[connection.holder]
+        self._listener.scheduler.discard(connection.client_key, connection)
+        self._listener.scheduler.discard(connection.client_key + _ANSWERED, connection)
+        from_client = self._by_client[connection.client_key]
+        del from_client[connection]
+        if not from_client:
+            del self._by_client[connection.client_key]
 
 
-class LinkHandshakes(Handshakes):
+class PeerHandshakes(Handshakes):
     """Handshakes on the peer listener, which has its own file descriptor budget (contract 3.11).
 
     A peer opens hundreds of connections at once, so one address may use the whole budget. Above the
     limit, the address with the most handshakes loses its oldest.
     """
 
-    def __init__(self, listening: Listener) -> None:
-        super().__init__(listening)
-        self._prefaces = listening.link_prefaces
-        self._most = descriptors.auxiliary()
+    def __init__(self, listener: Listener) -> None:
+        super().__init__(listener)
+        self._prefaces = listener.peer_prefaces
+        self._limit = descriptors.auxiliary_file_limit()
 
-    def _crowd(self, holder: str) -> dict["TlsTransport", None] | None:
-        if len(self._unfinished) < self._most:
+    def _eviction_candidates(self, client_key: str) -> dict["TlsTransport", None] | None:
+        if len(self._unfinished) < self._limit:
             return None
-        return max(self._by_holder.values(), key=len)
+        return max(self._by_client.values(), key=len)
 
 
 class TlsTransport(TlsLayer):
@@ -126,46 +126,46 @@ class TlsTransport(TlsLayer):
         client: the address that a trusted load balancer reported, or None to use the socket's.
     """
 
-    __slots__ = ("_accept", "_handshakes", "_hello", "_make", "deadline", "holder")
+    __slots__ = ("_accept", "_handshakes", "_hello", "_protocol_factory", "deadline", "client_key")
 
     def __init__(
         self,
         handshakes: Handshakes,
         accept: Callable[[bytes, ssl.MemoryBIO, ssl.MemoryBIO], ServerTls],
-        make: Callable[[ServerTls], asyncio.Protocol],
+        protocol_factory: Callable[[ServerTls], asyncio.Protocol],
         client: str | None,
     ) -> None:
         super().__init__(handshakes.loop, handshakes.flush_queue)
         self._handshakes = handshakes
         self._accept = accept
-        self._make: Callable[[ServerTls], asyncio.Protocol] | None = make
+        self._protocol_factory: Callable[[ServerTls], asyncio.Protocol] | None = protocol_factory
         self._hello = b""
-        self.holder = client or ""
+        self.client_key = client or ""
         self.deadline = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self.holder = holder_of(self.holder or address_of(transport))
+        self.client_key = connection_key(self.client_key or remote_address(transport))
         self._handshakes.begin(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._handshakes.leave(self)
+        self._handshakes.remove(self)
         super().connection_lost(exc)
 
-    def _shake_hands(self, data: bytes) -> None:
+    def _handshake(self, data: bytes) -> None:
         self._hello += data
-        if len(self._hello) > _MAX_WAITING:
+        if len(self._hello) > _MAX_BUFFERED_BYTES:
             # A client may send any amount of data along with its last handshake message.
             self.transport.pause_reading()
         if self._tls is not None or has_hello(self._hello):
             self._handshakes.queue(self, self._tls is not None)
 
-    def go_on(self) -> None:
+    def run_step(self) -> None:
         """Continue the handshake with the received data."""
         data, self._hello = self._hello, b""
-        if len(data) > _MAX_WAITING:
+        if len(data) > _MAX_BUFFERED_BYTES:
             self.transport.resume_reading()
-        size = at_once(data)
+        size = batch_size(data)
         self._incoming.write(data[:size])
         rest = data[size:]
         if self._tls is None:
@@ -184,14 +184,14 @@ class TlsTransport(TlsLayer):
             self._flush()
             self.transport.close()
             unknown = tls.unrecognized
-            fault = HandshakeFault.UNKNOWN_NAME if unknown else HandshakeFault.MALFORMED
-            self._handshakes.count(self, fault)
+            reason = HandshakeFault.UNKNOWN_NAME if unknown else HandshakeFault.MALFORMED
+            self._handshakes.record_failure(self, reason)
             return
         self._flush()
         self._handshakes.finish(self)
-        make, self._make = self._make, None  # saves half a KiB per idle connection
-        assert make is not None
-        self._begin(make(tls), rest)
+        protocol_factory, self._protocol_factory = self._protocol_factory, None  # saves half a KiB per idle connection
+        assert protocol_factory is not None
+        self._begin(protocol_factory(tls), rest)
 
     def _respond(self) -> None:
         """Close the connection after rejecting a renegotiation, which a client could repeat

@@ -26,42 +26,42 @@ from smartgw.routing.table import HostUpdate
 from smartgw.transport.exchange import ExchangeHandler
 from smartgw.transport.headers import (
     api_response_names,
-    bounds_on_link,
+    bounds_for_peers,
     peer_response_names,
     response_names,
 )
-from smartgw.transport.timeouts import Deadlines
-from smartgw.transport.upstream.http1_client import Marking, Opening, UpstreamConnection
+from smartgw.transport.timeouts import DeadlineChecker
+from smartgw.transport.upstream.http1_client import ForwardSigner, Handshake, UpstreamConnection
 from smartgw.transport.upstream.tls_client import TlsClient
-from smartgw_hosts.http.heads import Bounds, FieldNames
+from smartgw_hosts.http.heads import Bounds, HeaderClassifier
 from smartgw_hosts.ownership.clusters import Gateway
 from smartgw_hosts.protocol.addresses import (
     Address,
     AddressRefused,
     endpoints,
-    outside,
+    check_external_ip,
     parse_address,
-    permitted,
+    check_host_ip,
 )
 from smartgw_hosts.protocol.challenge import (
     NONCE_BYTES,
     Challenge,
     Proof,
     Verdict,
-    judge,
-    refused_as_elsewhere,
+    verify_response,
+    refused_as_wrong_address,
     refused_as_stale,
     request,
 )
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.registry.clock import IssueClock
-from smartgw_hosts.resolver import THREADS, CachingResolver
+from smartgw_hosts.resolver import MAX_LOOKUP_THREADS, CachingResolver
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
 _RECOVERY_SECONDS = 10.0
-_ADDRESSES = 4
+_MAX_ADDRESSES = 4
 """Maximum number of addresses to try for one name."""
 _NAMES_PER_TENANT = 512
 """Maximum number of names in a tenant's rules that are cached, or waiting to be resolved."""
@@ -71,7 +71,7 @@ UNIX = "unix:"
 
 _log = logging.getLogger(__name__)
 
-_NOBODY = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EHOSTDOWN)
+_UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EHOSTDOWN)
 """Connection errors that mean the machine is down. A running machine would refuse
 the connection.
 """
@@ -92,27 +92,27 @@ class ConnectFailed(Exception):
         self.dropped = dropped
 
 
-class Challenging:
+class HostHandshake:
     """The handshake in which a host proves its key. See `http1_client.Handshake`."""
 
     def __init__(self, challenge: Challenge) -> None:
         self._challenge = challenge
 
-    def question(self, transport: asyncio.Transport) -> bytes:
+    def build_request(self, transport: asyncio.Transport) -> bytes:
         return request(self._challenge)
 
-    def judge(self, status: int, body: bytes) -> Verdict:
-        return judge(self._challenge, status, body)
+    def verify(self, status: int, body: bytes) -> Verdict:
+        return verify_response(self._challenge, status, body)
 
 
-Proven = asyncio.Future[Verdict]
-Connect = Callable[[str, Proven], Coroutine[Any, Any, UpstreamConnection]]
+VerdictFuture = asyncio.Future[Verdict]
+Connect = Callable[[str, VerdictFuture], Coroutine[Any, Any, UpstreamConnection]]
 """Opens a connection to an IP address. The future receives the verification result."""
-Allowed = Callable[[Sequence[str]], Sequence[str]]
+AddressFilter = Callable[[Sequence[str]], Sequence[str]]
 """Filters the IP addresses of a name to those that may be dialed. Raises AddressRefused if none
 remains.
 """
-Places = frozenset[tuple[str, int]]
+SocketAddresses = frozenset[tuple[str, int]]
 """IP addresses and ports."""
 
 
@@ -123,7 +123,7 @@ class Dialer:
         self,
         settings: "Settings",
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        checker: DeadlineChecker,
         bounds: Bounds,
         on_lost: Callable[[], None],
     ) -> None:
@@ -134,19 +134,19 @@ class Dialer:
         self._peer_names = peer_response_names()
         self._api_names = api_response_names()
         # Each lookup needs a file descriptor.
-        threads = max(2, min(THREADS, descriptors.auxiliary()))
+        threads = max(2, min(MAX_LOOKUP_THREADS, descriptors.auxiliary_file_limit()))
         self.hosts = CachingResolver(threads)
         self.peers = CachingResolver(threads)
         """Resolve the names of hosts, with host ids as owners, and the names of peer gateways."""
         self.urls = CachingResolver(threads, names_per_owner=_NAMES_PER_TENANT)
         """Resolves the names in rules. Its owners are tenants, so each has its own share."""
         self._recovering: asyncio.TimerHandle | None = None
-        self._own: Places = frozenset()
-        self._gateways: Places = frozenset()
+        self._own: SocketAddresses = frozenset()
+        self._gateways: SocketAddresses = frozenset()
         self._loop = loop
-        self._deadlines = deadlines
+        self._checker = checker
         self._bounds = bounds
-        self._link_bounds = bounds_on_link(bounds)
+        self._peer_bounds = bounds_for_peers(bounds)
         self.configure(settings)
 
     def configure(self, settings: "Settings") -> None:
@@ -163,12 +163,12 @@ class Dialer:
         self._tls: ssl.SSLContext | None = None
         self._url_tls: dict[bool, ssl.SSLContext] = {}
 
-    def avoid(self, own: Places, listed: Places) -> None:
+    def set_gateway_addresses(self, own: SocketAddresses, listed: SocketAddresses) -> None:
         """Set the addresses of gateways, which are never dialed as hosts."""
         self._own = own
         self._gateways = own | listed
 
-    def learn(self, host: HostUpdate) -> None:
+    def cache_addresses(self, host: HostUpdate) -> None:
         """Cache the addresses of a host's name, as the control process resolved them.
 
         The name server may be unreachable by the time the first connection is needed.
@@ -185,39 +185,39 @@ class Dialer:
         Raises:
             ConnectFailed: nothing but a challenge was sent.
         """
-        self.handler.flush_queue.end()  # flush first, because connecting would delay pending writes
+        self.handler.flush_queue.flush_all()  # flush first, because connecting would delay pending writes
         clock = self._issue_clock
         issued = clock.offset(time.monotonic(), time.time())
         try:
             return await self._dial_once(host_id, address, key, prove)
         except ConnectFailed as failed:
             stale = refused_as_stale(failed.verdict)
-            if not stale or not clock.doubted(issued, time.monotonic(), time.time()):
+            if not stale or not clock.try_other_offset(issued, time.monotonic(), time.time()):
                 raise
         return await self._dial_once(host_id, address, key, prove)
 
     async def dial_unix(self, path: str) -> UpstreamConnection:
         """Open a connection to the gateway's own API. Raises ConnectFailed."""
-        proven: Proven = self._loop.create_future()
+        proven: VerdictFuture = self._loop.create_future()
         try:
             async with asyncio.timeout(self._connect_timeout):
                 _, connection = await self._loop.create_unix_connection(
-                    lambda: self._connection(self._api_names, opening=None, proven=proven), path
+                    lambda: self._connection(self._api_names, handshake=None, proven=proven), path
                 )
         except (OSError, TimeoutError):
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, "the API is not responding")) from None
         return connection
 
     async def dial_gateway(
-        self, gateway: Gateway, tls: ssl.SSLContext | None, opening: Opening, marking: Marking
+        self, gateway: Gateway, tls: ssl.SSLContext | None, handshake: Handshake, signer: ForwardSigner
     ) -> UpstreamConnection:
         """Open a verified connection to a gateway of the directory.
 
         Raises ConnectFailed: no request was sent.
         """
 
-        async def connect(ip: str, proven: Proven) -> UpstreamConnection:
-            connection = self._connection(self._peer_names, opening, proven, marking)
+        async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
+            connection = self._connection(self._peer_names, handshake, proven, signer)
             await self._open(
                 protocol=connection, ip=ip, port=gateway.port, tls=tls, name=gateway.host
             )
@@ -251,21 +251,21 @@ class Dialer:
             ConnectFailed: nothing was sent.
         """
 
-        def allowed(found: Sequence[str]) -> Sequence[str]:
-            return self.allowed(url, found, networks)
+        def allowed(addresses: Sequence[str]) -> Sequence[str]:
+            return self.allowed(url, addresses, networks)
 
-        async def connect(ip: str, proven: Proven) -> UpstreamConnection:
+        async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
             tls = None
             if url.https:
                 tls = self.tls_for_urls(pinned) if ca is None else _tls_for_ca(ca)
-            connection = self._connection(self._host_names, opening=None, proven=proven)
+            connection = self._connection(self._host_names, handshake=None, proven=proven)
             try:
                 transport = await self._open(
                     protocol=connection, ip=ip, port=url.port, tls=tls, name=url.host
                 )
             except ssl.SSLCertVerificationError as error:
                 raise AddressRefused(f"certificate: {error.verify_message}") from None
-            self._refuse_own(transport, url.port)
+            self._reject_own_listener(transport, url.port)
             if pinned is not None and _key_hash(transport) != pinned:
                 transport.abort()
                 raise AddressRefused("the server's TLS key does not match the pinned key")
@@ -282,7 +282,7 @@ class Dialer:
         )
 
     def allowed(
-        self, url: UpstreamUrl, found: Iterable[str], networks: Networks | None
+        self, url: UpstreamUrl, addresses: Iterable[str], networks: Networks | None
     ) -> Sequence[str]:
         """Return the IP addresses of an upstream URL that may be dialed. Raises AddressRefused.
 
@@ -290,9 +290,9 @@ class Dialer:
         """
         chosen: list[str] = []
         refusals: dict[str, None] = {}
-        for ip in found:
+        for ip in addresses:
             if networks is not None:
-                fault = tenant_refusal(
+                refusal = tenant_refusal(
                     ip,
                     url.port,
                     https=url.https,
@@ -303,13 +303,13 @@ class Dialer:
                 )
             elif url.https:
                 external = self._external_networks
-                fault = outside(ip, url.port, self._networks, own=self._gateways, allowed=external)
+                refusal = check_external_ip(ip, url.port, self._networks, own=self._gateways, allowed=external)
             else:
-                fault = permitted(ip, url.port, self._networks, self._gateways)
-            if fault is None:
+                refusal = check_host_ip(ip, url.port, self._networks, self._gateways)
+            if refusal is None:
                 chosen.append(ip)
             else:
-                refusals[fault] = None
+                refusals[refusal] = None
         if not chosen:
             raise AddressRefused("; ".join(refusals))
         return chosen
@@ -322,12 +322,12 @@ class Dialer:
         except AddressRefused as refused:
             raise ConnectFailed(Verdict(Proof.ADDRESS_REFUSED, refused.reason)) from None
 
-        def allowed(found: Sequence[str]) -> Sequence[str]:
-            return [one.ip for one in endpoints(address, found, self._networks, self._gateways)]
+        def allowed(addresses: Sequence[str]) -> Sequence[str]:
+            return [endpoint.ip for endpoint in endpoints(address, addresses, self._networks, self._gateways)]
 
-        async def connect(ip: str, proven: Proven) -> UpstreamConnection:
-            opening = Challenging(self._challenge(host_id, text, key)) if prove else None
-            return await self._connect(address, ip, opening, proven)
+        async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
+            handshake = HostHandshake(self._challenge(host_id, text, key)) if prove else None
+            return await self._connect(address, ip, handshake, proven)
 
         return await self._dial_name(
             name=address.host,
@@ -343,7 +343,7 @@ class Dialer:
         name: str,
         owner: str,
         resolver: CachingResolver,
-        allowed: Allowed,
+        allowed: AddressFilter,
         connect: Connect,
         *,
         prove: bool,
@@ -352,16 +352,16 @@ class Dialer:
 
         Raises the ConnectFailed of the last attempt.
         """
-        until = self._loop.time() + self._connect_timeout
+        deadline = self._loop.time() + self._connect_timeout
         failures: dict[str, ConnectFailed] = {}
         while True:
-            found = await self._resolve(resolver, name, owner, allowed, prove)
-            left = [ip for ip in found if ip not in failures][:_ADDRESSES]
-            for ip in left:
+            addresses = await self._resolve(resolver, name, owner, allowed, prove)
+            untried = [ip for ip in addresses if ip not in failures][:_MAX_ADDRESSES]
+            for ip in untried:
                 try:
-                    connection = await self._proven(ip, connect, self._connect_timeout / len(left))
+                    connection = await self._connect_and_verify(ip, connect, self._connect_timeout / len(untried))
                 except ConnectFailed as failed:
-                    if refused_as_stale(failed.verdict) or refused_as_elsewhere(failed.verdict):
+                    if refused_as_stale(failed.verdict) or refused_as_wrong_address(failed.verdict):
                         raise  # the host itself responded, so other addresses will not help
                     if failed.verdict.reason is Proof.NOT_TRIED:
                         raise
@@ -370,12 +370,12 @@ class Dialer:
                 else:
                     resolver.accept(name, ip, owner, proven=prove)
                     return connection
-            if not left or self._loop.time() > until:
+            if not untried or self._loop.time() > deadline:
                 raise failures.popitem()[1]
             # The name may have moved, so after a failure the resolver looks it up again.
 
     async def _resolve(
-        self, resolver: CachingResolver, name: str, owner: str, allowed: Allowed, prove: bool
+        self, resolver: CachingResolver, name: str, owner: str, allowed: AddressFilter, prove: bool
     ) -> Sequence[str]:
         """Return the allowed addresses of a name, at least one. Raises ConnectFailed."""
         try:
@@ -388,9 +388,9 @@ class Dialer:
         except OSError:
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, "DNS lookup failed")) from None
 
-    async def _proven(self, ip: str, connect: Connect, seconds: float) -> UpstreamConnection:
+    async def _connect_and_verify(self, ip: str, connect: Connect, seconds: float) -> UpstreamConnection:
         """Connect and verify within `seconds`. Raises ConnectFailed for any failure."""
-        proven: Proven = self._loop.create_future()
+        proven: VerdictFuture = self._loop.create_future()
         try:
             async with asyncio.timeout(seconds):
                 connection = await connect(ip, proven)
@@ -403,12 +403,12 @@ class Dialer:
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, f"TLS: {error.reason}")) from None
         except OSError as error:
             if text := exhausted(error, ip):
-                self._exhausted(text)
+                self._report_exhaustion(text)
                 raise ConnectFailed(Verdict(Proof.NOT_TRIED, text)) from None
             detail = os.strerror(error.errno) if error.errno and error.errno > 0 else "no address"
             verdict = Verdict(Proof.UNREACHABLE, detail)
             dropped = error.errno in (errno.ECONNRESET, errno.EPIPE)
-            raise ConnectFailed(verdict, silent=error.errno in _NOBODY, dropped=dropped) from None
+            raise ConnectFailed(verdict, silent=error.errno in _UNREACHABLE_ERRNOS, dropped=dropped) from None
         try:
             async with asyncio.timeout(self._challenge_timeout):
                 verdict = await proven
@@ -423,7 +423,7 @@ class Dialer:
             raise ConnectFailed(verdict, dropped=verdict.reason is Proof.UNREACHABLE)
         return connection
 
-    def _exhausted(self, text: str) -> None:
+    def _report_exhaustion(self, text: str) -> None:
         """Log port or descriptor exhaustion once, and report it in the status until it ends."""
         if self._recovering is None:
             _log.warning("Cannot open connections to hosts and peers: %s", text)
@@ -438,14 +438,14 @@ class Dialer:
         _log.info("Connections to hosts and peers can be opened again")
 
     async def _connect(
-        self, address: Address, ip: str, opening: Opening | None, proven: Proven
+        self, address: Address, ip: str, handshake: Handshake | None, proven: VerdictFuture
     ) -> UpstreamConnection:
         tls = self._tls_context() if address.scheme == "https" else None
-        connection = self._connection(self._host_names, opening, proven)
+        connection = self._connection(self._host_names, handshake, proven)
         transport = await self._open(
             protocol=connection, ip=ip, port=address.port, tls=tls, name=address.host
         )
-        self._refuse_own(transport, address.port)
+        self._reject_own_listener(transport, address.port)
         return connection
 
     async def _open(
@@ -455,7 +455,7 @@ class Dialer:
         if tls is None:
             return (await self._loop.create_connection(lambda: protocol, ip, port))[0]
         client = TlsClient(
-            self._loop, self.handler.flush_queue, context=tls, server_name=name, above=protocol
+            self._loop, self.handler.flush_queue, context=tls, server_name=name, app_protocol=protocol
         )
         transport, _ = await self._loop.create_connection(lambda: client, ip, port)
         try:
@@ -479,41 +479,41 @@ class Dialer:
 
     def _connection(
         self,
-        names: FieldNames,
-        opening: Opening | None,
-        proven: Proven,
-        marking: Marking | None = None,
+        names: HeaderClassifier,
+        handshake: Handshake | None,
+        proven: VerdictFuture,
+        signer: ForwardSigner | None = None,
     ) -> UpstreamConnection:
         def on_proof(_: UpstreamConnection, verdict: Verdict) -> None:
             if not proven.done():
                 proven.set_result(verdict)
 
-        bounds = self._bounds if marking is None else self._link_bounds
+        bounds = self._bounds if signer is None else self._peer_bounds
         return UpstreamConnection(
             self.handler,
             self._loop,
-            self._deadlines,
+            self._checker,
             bounds,
             names,
-            opening,
+            handshake,
             on_proof,
             self._on_lost,
-            marking,
+            signer,
         )
 
-    def _refuse_own(self, transport: asyncio.Transport, own_port: int) -> None:
+    def _reject_own_listener(self, transport: asyncio.Transport, own_port: int) -> None:
         """Raise AddressRefused if the connection reached one of this gateway's
         wildcard listeners.
         """
-        if self._is_everywhere(own_port):
-            here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
-            if here and there and here[0] == there[0]:
+        if self._is_wildcard_port(own_port):
+            local_address, remote = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
+            if local_address and remote and local_address[0] == remote[0]:
                 transport.abort()
                 raise AddressRefused(f"port {own_port} belongs to the gateway itself")
 
-    def is_own(self, ip: str, port: int) -> bool:
+    def is_own_listener(self, ip: str, port: int) -> bool:
         """Return whether this address belongs to one of the gateway's wildcard listeners."""
-        if not self._is_everywhere(port):
+        if not self._is_wildcard_port(port):
             return False
         with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as probe:
             try:
@@ -522,7 +522,7 @@ class Dialer:
                 return False
         return True
 
-    def _is_everywhere(self, port: int) -> bool:
+    def _is_wildcard_port(self, port: int) -> bool:
         return any(own == port and ipaddress.ip_address(ip).is_unspecified for ip, own in self._own)
 
     def _tls_context(self) -> ssl.SSLContext:
@@ -577,8 +577,8 @@ def _key_hash(transport: asyncio.Transport) -> bytes | None:
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
     try:
-        shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        key = x509.load_der_x509_certificate(shown).public_key()
+        certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        key = x509.load_der_x509_certificate(certificate).public_key()
     except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
         return None
     return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).digest()

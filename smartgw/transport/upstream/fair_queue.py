@@ -8,14 +8,14 @@ from typing import Generic, Protocol, TypeVar
 
 from smartgw.base.fair_share import FairShare
 
-_MOST_OF_FREE = 16
+_FREE_MULTIPLIER = 16
 """An app may hold up to 16 times as many connections as are free (dynamic thresholds, Choudhury and
 Hahne, 1998). A single app can therefore use nearly all connections, while a second app still finds
 some.
 """
 
 
-class Waiting(Protocol):
+class QueuedRequest(Protocol):
     """A request that waits for a connection or another resource."""
 
     @property
@@ -28,7 +28,7 @@ class Waiting(Protocol):
 
 
 C = TypeVar("C")
-W = TypeVar("W", bound=Waiting)
+W = TypeVar("W", bound=QueuedRequest)
 
 
 class Shares(Generic[C]):
@@ -43,24 +43,24 @@ class Shares(Generic[C]):
         self.apps: dict[C, tuple[str, str]] = {}
         self._held = FairShare()
 
-    def lend(self, connection: C, tenant: str, app_id: str) -> None:
+    def assign(self, connection: C, tenant: str, app_id: str) -> None:
         """Count a connection that is assigned to an app."""
         self.apps[connection] = tenant, app_id
         self._held.add(tenant, app_id)
 
-    def take_back(self, connection: C) -> None:
+    def release(self, connection: C) -> None:
         """Stop counting a connection."""
         holder = self.apps.pop(connection, None)
         if holder is not None:
             self._held.remove(holder[0], holder[1])
 
-    def has_room_for(self, tenant: str, free: int) -> bool:
+    def has_room_for_tenant(self, tenant: str, free: int) -> bool:
         """Return whether any app of a tenant may have one of the `free` connections."""
-        return self._held.of_tenant(tenant) < _MOST_OF_FREE * free
+        return self._held.tenant_usage(tenant) < _FREE_MULTIPLIER * free
 
-    def may_have_one(self, tenant: str, app_id: str, free: int) -> bool:
+    def has_room_for_app(self, tenant: str, app_id: str, free: int) -> bool:
         """Return whether an app may have one of the `free` connections."""
-        return self._held.usage(tenant, app_id) < _MOST_OF_FREE * free
+        return self._held.usage(tenant, app_id) < _FREE_MULTIPLIER * free
 
 
 class FairQueue(Generic[W]):
@@ -84,29 +84,29 @@ class FairQueue(Generic[W]):
     def __iter__(self) -> Iterator[W]:
         return iter(self._failures)
 
-    def add(self, one: W) -> None:
+    def add(self, request: W) -> None:
         """Add a request."""
-        if one not in self._failures:
-            self.share.add(one.tenant, one.app_id)
-        self._failures[one] = 0
-        self._by_tenant.setdefault(one.tenant, {}).setdefault(one.app_id, {})[one] = None
+        if request not in self._failures:
+            self.share.add(request.tenant, request.app_id)
+        self._failures[request] = 0
+        self._by_tenant.setdefault(request.tenant, {}).setdefault(request.app_id, {})[request] = None
 
-    def count_failure(self, one: W) -> int:
+    def count_failure(self, request: W) -> int:
         """Count a failure to connect for a request. Return the number so far."""
-        self._failures[one] += 1
-        return self._failures[one]
+        self._failures[request] += 1
+        return self._failures[request]
 
-    def discard(self, one: W) -> None:
+    def discard(self, request: W) -> None:
         """Remove a request. Unknown requests are ignored."""
-        if self._failures.pop(one, None) is not None:
-            self.share.remove(one.tenant, one.app_id)
-            apps = self._by_tenant[one.tenant]
-            requests = apps[one.app_id]
-            del requests[one]
+        if self._failures.pop(request, None) is not None:
+            self.share.remove(request.tenant, request.app_id)
+            apps = self._by_tenant[request.tenant]
+            requests = apps[request.app_id]
+            del requests[request]
             if not requests:
-                del apps[one.app_id]
+                del apps[request.app_id]
                 if not apps:
-                    del self._by_tenant[one.tenant]
+                    del self._by_tenant[request.tenant]
 
     def first(self, shares: Shares[C], free: int) -> W | None:
         """Return the next request that may have a free connection, or None.
@@ -116,21 +116,21 @@ class FairQueue(Generic[W]):
         for tenant, apps in self._by_tenant.items():
             if free <= 0:
                 break
-            if shares.has_room_for(tenant, free):
+            if shares.has_room_for_tenant(tenant, free):
                 for app_id, requests in apps.items():
-                    if shares.may_have_one(tenant, app_id, free):
+                    if shares.has_room_for_app(tenant, app_id, free):
                         return next(iter(requests))
         return None
 
-    def take(self, one: W) -> None:
+    def take(self, request: W) -> None:
         """Remove a request that was served, and move its tenant and its app to the end."""
-        self.discard(one)
-        apps = self._by_tenant.pop(one.tenant, None)
+        self.discard(request)
+        apps = self._by_tenant.pop(request.tenant, None)
         if apps is not None:
-            self._by_tenant[one.tenant] = apps
-            requests = apps.pop(one.app_id, None)
+            self._by_tenant[request.tenant] = apps
+            requests = apps.pop(request.app_id, None)
             if requests is not None:
-                apps[one.app_id] = requests
+                apps[request.app_id] = requests
 
     def peek(self) -> W:
         """Return the next request in round-robin order. The queue must not be empty."""

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Final, Protocol, cast
 
 from smartgw.base.errors import Reason
-from smartgw.routing.clusters.forward_status import ends_link
+from smartgw.routing.clusters.forward_status import closes_peer_connection
 from smartgw.transport import headers, turns
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -18,30 +18,30 @@ from smartgw.transport.exchange import (
     UpstreamStream,
 )
 from smartgw.transport.sockets import unread, unsent
-from smartgw.transport.timeouts import NEVER, Deadlines
+from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
     CHUNKED,
     UNTIL_CLOSE,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     RequestHead,
     ResponseHead,
-    lines_so_far,
-    only_lengthens,
+    is_valid_prefix,
+    only_extends_line,
     parse_response,
 )
 from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
-from smartgw_hosts.protocol.challenge import BODY_BYTES, Proof, Verdict
+from smartgw_hosts.protocol.challenge import MAX_CHALLENGE_BYTES, Proof, Verdict
 
 # A connection used this recently is not checked for liveness, except before a write. Hosts keep
 # idle connections open for at least a second, and a closed connection is noticed before the flush.
 _FRESH_SECONDS: Final = 0.5
 # No legitimate app sends more interim responses than this.
 MAX_INTERIM: Final = 64
-_MAX_OPENING_BYTES = 8_192
+_MAX_HANDSHAKE_BYTES = 8_192
 """Maximum size of the response that proves the other side's key."""
 
 
@@ -58,27 +58,27 @@ class State(Enum):
     PROVING = auto()
     IDLE = auto()
     BUSY = auto()
-    GONE = auto()
+    CLOSED = auto()
 
 
 # Looking up a module-level name is three times faster than looking up an enum member.
 _PROVING: Final[State] = State.PROVING
 _IDLE: Final[State] = State.IDLE
 _BUSY: Final[State] = State.BUSY
-_GONE: Final[State] = State.GONE
+_CLOSED: Final[State] = State.CLOSED
 
 
-class Opening(Protocol):
+class Handshake(Protocol):
     """The first request on a new connection, whose response proves the other side's key."""
 
-    def question(self, transport: asyncio.Transport) -> bytes | Verdict:
+    def build_request(self, transport: asyncio.Transport) -> bytes | Verdict:
         """Return the request to send, or a verdict that explains why it must not be sent."""
 
-    def judge(self, status: int, body: bytes) -> Verdict:
+    def verify(self, status: int, body: bytes) -> Verdict:
         """Verify the response and return the verdict. Never raises."""
 
 
-class Marking(ABC):
+class ForwardSigner(ABC):
     """Creates the request heads for a peer gateway, each with a forward token (contract 4.5)."""
 
     __slots__ = ()
@@ -106,7 +106,7 @@ class ConnectionOwner(ABC):
         """Remove a closed connection."""
 
     @abstractmethod
-    def broke(self, connection: "UpstreamConnection") -> None:
+    def failed_first_exchange(self, connection: "UpstreamConnection") -> None:
         """Handle a connection that closed during its first exchange."""
 
     @abstractmethod
@@ -118,12 +118,12 @@ class ConnectionOwner(ABC):
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
 
 
-class OpeningAnswer:
+class HandshakeResponse:
     """Buffers the response to a `Handshake`."""
 
     __slots__ = ("_bounds", "_buffer", "_end", "_names")
 
-    def __init__(self, names: FieldNames, bounds: Bounds) -> None:
+    def __init__(self, names: HeaderClassifier, bounds: Bounds) -> None:
         self._names = names
         self._bounds = bounds
         self._buffer = b""
@@ -134,15 +134,15 @@ class OpeningAnswer:
 
         Raises MessageRefused.
         """
-        known = len(self._buffer)
+        previous_size = len(self._buffer)
         self._buffer = data = self._buffer + data
-        if len(data) > _MAX_OPENING_BYTES:
+        if len(data) > _MAX_HANDSHAKE_BYTES:
             raise MessageRefused(502, "the response to the challenge is too large")
         # Parse again only if the result can have changed: the body is complete, or there is an
         # empty line, which ends a head or the last chunk.
         if len(data) < self._end:
             return None
-        if not self._end and b"\r\n\r\n" not in data[max(0, known - 3) :]:
+        if not self._end and b"\r\n\r\n" not in data[max(0, previous_size - 3) :]:
             return None
         start = data.find(b"\r\n\r\n") + 4
         head = parse_response(data[: start - 4], self._names, self._bounds, b"POST")
@@ -151,7 +151,7 @@ class OpeningAnswer:
             body, end = chunks.feed(data, start)
             if not chunks.done:
                 return None
-        elif head.length == UNTIL_CLOSE or head.length > BODY_BYTES:
+        elif head.length == UNTIL_CLOSE or head.length > MAX_CHALLENGE_BYTES:
             raise MessageRefused(
                 502, "the response to the challenge has no Content-Length, or is too large"
             )
@@ -176,30 +176,30 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         "_encrypted",
         "_fd",
         "_interim",
-        "_late",
+        "_deferred",
         "_left",
         "_method",
         "_on_lost",
         "_on_proof",
-        "_opening_answer",
+        "_handshake_response",
         "_paused",
         "_poll",
         "_private",
-        "_proved",
+        "_verified",
         "_served",
         "_upgraded",
         "bounds",
         "deadline",
-        "deadlines",
+        "checker",
         "exchange",
         "handler",
         "head",
         "idle_since",
-        "keep",
+        "idle_timeout",
         "loop",
-        "marking",
+        "signer",
         "names",
-        "opening",
+        "handshake",
         "owner",
         "state",
         "transport",
@@ -211,35 +211,35 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self,
         handler: ExchangeHandler,
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        checker: DeadlineChecker,
         bounds: Bounds,
-        names: FieldNames,
-        opening: Opening | None,
+        names: HeaderClassifier,
+        handshake: Handshake | None,
         on_proof: Callable[["UpstreamConnection", Verdict], None],
         on_lost: Callable[[], None],
-        marking: Marking | None = None,
+        signer: ForwardSigner | None = None,
     ) -> None:
         """`names` classifies response headers. `on_lost` is called when the connection closes."""
         self.handler = handler
         self.names = names
         self._on_lost = on_lost
         self.loop = loop
-        self.deadlines = deadlines
+        self.checker = checker
         self.bounds = bounds
-        self.opening = opening
-        self.marking = marking
+        self.handshake = handshake
+        self.signer = signer
         self._on_proof: Callable[[UpstreamConnection, Verdict], None] | None = on_proof
-        self._opening_answer: OpeningAnswer | None = None
+        self._handshake_response: HandshakeResponse | None = None
         self.owner: ConnectionOwner | None = None
         self.exchange: Exchange | None = None
         self.state = _PROVING
         self.deadline = NEVER
         self.idle_since = 0.0
-        self.keep = 0.0
+        self.idle_timeout = 0.0
         self.head: ResponseHead | None = None
         self._body: ChunkedBody | None = None
         self._interim = 0
-        self._late = b""
+        self._deferred = b""
         self._left = 0
         self._method = b"POST"
         self._private = False  # the app may have authenticated this connection for one client
@@ -249,7 +249,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self._encrypted = False
         self._paused = False
         # Only a host that has proven its key may mark a response as coming from the sidecar.
-        self._proved = opening is not None
+        self._verified = handshake is not None
         self._served = False
         self._upgraded: str | None = None
 
@@ -266,14 +266,14 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self.handler.counters.upstream_connections_total += 1
         self._fd = self.transport.get_extra_info("socket").fileno()
         self._encrypted = self.transport.get_extra_info("ssl_object") is not None
-        if self.opening is None:
-            self._proven(Verdict(Proof.OK))
+        if self.handshake is None:
+            self._finish_handshake(Verdict(Proof.OK))
             return
-        question = self.opening.question(plain)
-        if isinstance(question, Verdict):
-            self._proven(question)
+        request_bytes = self.handshake.build_request(plain)
+        if isinstance(request_bytes, Verdict):
+            self._finish_handshake(request_bytes)
         else:
-            self.transport.write(question)
+            self.transport.write(request_bytes)
 
     def data_received(self, data: bytes) -> None:
         exchange = self.exchange
@@ -284,15 +284,15 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                         # The request has not been sent yet, so this cannot be its response.
                         self._lost_in_exchange(exchange)
                     else:
-                        self._head_bytes(data)
-                elif self._late:
-                    self._late += data
+                        self._process_head(data)
+                elif self._deferred:
+                    self._deferred += data
                 else:
-                    self._body_bytes(data, 0)
+                    self._process_body(data, 0)
             except Exception as error:
                 self._crashed(exchange, error)
         elif self.state is _PROVING:
-            self._proof_bytes(data)
+            self._process_handshake(data)
         else:
             # Unsolicited data must not be mistaken for the response to the next request.
             self.close()
@@ -304,11 +304,11 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.reset()
 
     def eof_received(self) -> bool | None:
-        while self._late:
-            self._feed_late()
+        while self._deferred:
+            self._process_deferred()
         exchange = self.exchange
         if self.state is _PROVING:
-            self._proven(
+            self._finish_handshake(
                 Verdict(
                     Proof.UNREACHABLE, "the connection was closed before the challenge was answered"
                 )
@@ -324,10 +324,10 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.handler.counters.upstream_connections -= 1
-        self.deadlines.discard(self)
+        self.checker.discard(self)
         exchange = self.exchange
         if self.state is _PROVING:
-            self._proven(
+            self._finish_handshake(
                 Verdict(
                     Proof.UNREACHABLE, "the connection was reset before the challenge was answered"
                 )
@@ -340,7 +340,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                 exchange = self.exchange
             if exchange is not None:
                 self.handler.run(exchange, self._lost_in_exchange)
-        self.state = _GONE
+        self.state = _CLOSED
         if self.owner is not None:
             self.owner.lost(self)
         self._on_lost()
@@ -355,37 +355,37 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
 
     # ---- proof ----
 
-    def _proof_bytes(self, data: bytes) -> None:
-        assert self.opening is not None
-        if self._opening_answer is None:
-            self._opening_answer = OpeningAnswer(self.names, self.bounds)
+    def _process_handshake(self, data: bytes) -> None:
+        assert self.handshake is not None
+        if self._handshake_response is None:
+            self._handshake_response = HandshakeResponse(self.names, self.bounds)
         try:
-            answer = self._opening_answer.feed(data)
-        except MessageRefused as refused:
-            self._proven(Verdict(Proof.BAD_ANSWER, refused.reason))
+            response = self._handshake_response.feed(data)
+        except MessageRefused as error:
+            self._finish_handshake(Verdict(Proof.BAD_ANSWER, error.reason))
             return
-        if answer is None:
+        if response is None:
             return
-        head, body, rest = answer
-        verdict = self.opening.judge(head.status, body)
+        head, body, rest = response
+        verdict = self.handshake.verify(head.status, body)
         if verdict.ok and not head.keep_alive:
             verdict = Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
         elif verdict.ok and rest:
             verdict = Verdict(
                 Proof.BAD_ANSWER, "unexpected data after the response to the challenge"
             )
-        self._proven(verdict)
+        self._finish_handshake(verdict)
 
-    def _proven(self, verdict: Verdict) -> None:
+    def _finish_handshake(self, verdict: Verdict) -> None:
         on_proof, self._on_proof = self._on_proof, None
         if on_proof is None:
             return
-        self.opening = self._opening_answer = None
+        self.handshake = self._handshake_response = None
         if verdict.ok:
             self.state = _IDLE
             self.idle_since = self.loop.time()
         else:
-            self.state = _GONE
+            self.state = _CLOSED
             self.transport.abort()
         on_proof(self, verdict)
 
@@ -419,19 +419,19 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self, exchange: Exchange, request: RequestHead, pending: list[bytes] | None
     ) -> None:
         self.state = _BUSY
-        self.deadline = self.loop.time() + self.deadlines.answer
+        self.deadline = self.loop.time() + self.checker.probe_after
         self.exchange = exchange
         self._interim = 0
         self._method = exchange.request.method
-        marking = self.marking
-        if marking is None:
-            told, upgrade = exchange.told(request), exchange.upgrade
-            head = headers.upstream_head(request, told, exchange.request_id, upgrade)
+        signer = self.signer
+        if signer is None:
+            identity_lines, upgrade = exchange.identity_lines(request), exchange.upgrade
+            head = headers.upstream_head(request, identity_lines, exchange.request_id, upgrade)
             # Plugins can add a credential that the parser has not seen.
-            if headers.CREDENTIAL in request.noted or exchange.routed is not None:
+            if headers.CREDENTIAL in request.captured or exchange.routed is not None:
                 self._private = authenticates_connection(head)
         else:
-            head = marking.head(exchange, request)
+            head = signer.head(exchange, request)
         if not pending:
             if exchange.request_done and request.length == CHUNKED:
                 head += last_chunk(exchange.trailers)
@@ -442,7 +442,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                 self.transport.write(head)
             return
         if len(pending) > 1 and exchange.received > PENDING_LIMIT:
-            self._write_held(exchange, request, head, pending)
+            self._write_buffered(exchange, request, head, pending)
             return
         payload = pending[0] if len(pending) == 1 else b"".join(pending)
         if request.length == CHUNKED:
@@ -455,7 +455,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.transport.write(head)
             self.transport.write(payload)
 
-    def _write_held(
+    def _write_buffered(
         self, exchange: Exchange, request: RequestHead, head: bytes, parts: list[bytes]
     ) -> None:
         """Write a large buffered body without copying it."""
@@ -492,16 +492,16 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         """Abort the connection, so that the host does not treat a partial request as complete."""
         self.exchange = None
         self.head = None
-        self._late = b""
-        self.state = _GONE
+        self._deferred = b""
+        self.state = _CLOSED
         self.transport.abort()
 
     def close(self) -> None:
         """Close an idle connection."""
-        self.state = _GONE
+        self.state = _CLOSED
         self.transport.close()
 
-    def cut(self) -> None:
+    def abort_all(self) -> None:
         exchange = self.exchange
         if exchange is not None:
             detail = "the host is no longer trusted"
@@ -519,18 +519,18 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.close()
         elif self.unanswered is not None and self.owner is not None:
             self.deadline = self.owner.unanswered(self, now)
-            self.deadlines.hasten(self)
+            self.checker.schedule_if_near(self)
         elif self.head is not None and self.owner is not None:
             self.owner.became_long_lived(self)
 
     # ---- reading a response ----
 
-    def _head_bytes(self, data: bytes) -> None:
+    def _process_head(self, data: bytes) -> None:
         exchange = self.exchange
         if self._buffer:
-            held, self._buffer = self._buffer, b""
-            data, before = held + data, data
-            if only_lengthens(held, before) and len(data) <= self.bounds.head:
+            buffered, self._buffer = self._buffer, b""
+            data, received = buffered + data, data
+            if only_extends_line(buffered, received) and len(data) <= self.bounds.head:
                 self._buffer = data
                 return
         start = 0
@@ -539,24 +539,24 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             if end < 0:
                 partial = data[start:] if start else data
                 if len(partial) > self.bounds.head + 3:
-                    self._refused(exchange, "the response headers are too large")
-                elif not lines_so_far(partial):
-                    self._refused(exchange, "a response header line does not end with CRLF")
+                    self._reject_response(exchange, "the response headers are too large")
+                elif not is_valid_prefix(partial):
+                    self._reject_response(exchange, "a response header line does not end with CRLF")
                 elif partial.count(b"\r\n") > self.bounds.fields + 1:
-                    self._refused(exchange, "the response has too many headers")
+                    self._reject_response(exchange, "the response has too many headers")
                 else:
                     self._buffer = partial
                 return
             try:
                 head = self._parse(data[start:end])
-            except MessageRefused as refused:
-                self._refused(exchange, refused.reason)
+            except MessageRefused as error:
+                self._reject_response(exchange, error.reason)
                 return
-            if head.noted and not self._proved:
-                head.noted.pop(headers.ANSWER, None)
+            if head.captured and not self._verified:
+                head.captured.pop(headers.ANSWER, None)
             end += 4
             if head.status >= 200:
-                self._answer(exchange, head, data, end)
+                self._process_response(exchange, head, data, end)
                 return
             if head.status == 101:
                 self._buffer = data[end:]
@@ -564,7 +564,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                 return
             self._interim += 1
             if self._interim > MAX_INTERIM:
-                self._refused(exchange, f"more than {MAX_INTERIM} interim responses")
+                self._reject_response(exchange, f"more than {MAX_INTERIM} interim responses")
                 return
             self.handler.interim(exchange, head)
             exchange = self.exchange
@@ -573,13 +573,13 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                 return
 
     def _parse(self, head: bytes) -> ResponseHead:
-        if self.marking is None:
+        if self.signer is None:
             return parse_response(head, self.names, self.bounds, self._method)
         return headers.parse_peer_response(head, self.names, self.bounds, self._method)
 
-    def _answer(self, exchange: Exchange, head: ResponseHead, data: bytes, start: int) -> None:
+    def _process_response(self, exchange: Exchange, head: ResponseHead, data: bytes, start: int) -> None:
         length = head.length
-        if head.noted and ends_link(head.noted.get(headers.ANSWER, b"")):
+        if head.captured and closes_peer_connection(head.captured.get(headers.ANSWER, b"")):
             head.keep_alive = False
         if length < 0 and self.owner is not None and headers.is_event_stream(head):
             self.owner.became_long_lived(self)
@@ -588,9 +588,9 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             if left <= 0:
                 # The response is complete. Release the connection before replying, so that a
                 # pipelined request can reuse it.
-                keep = head.keep_alive and left == 0
+                reusable = head.keep_alive and left == 0
                 payload = data[start : start + length] if length else b""
-                self._complete(exchange, keep)
+                self._complete(exchange, reusable)
                 self.handler.reply(exchange, head, payload, True)
                 return
             self._left = left
@@ -602,13 +602,13 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self._body = ChunkedBody(self.bounds)
             self.handler.reply(exchange, head, b"", False)
             if start < len(data) and self.exchange is exchange:
-                self._body_bytes(data, start)
+                self._process_body(data, start)
         else:
             self.head = head
             self._left = UNTIL_CLOSE
             self.handler.reply(exchange, head, data[start:], False)
 
-    def _body_bytes(self, data: bytes, start: int) -> None:
+    def _process_body(self, data: bytes, start: int) -> None:
         exchange = self.exchange
         head = self.head
         if exchange is None or head is None:
@@ -616,14 +616,14 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         body = self._body
         if body is not None:
             try:
-                payload, end, late = turns.feed(body, data, start)
-            except MessageRefused as refused:
-                self._refused(exchange, refused.reason)
+                payload, end, deferred = turns.feed_chunks(body, data, start)
+            except MessageRefused as error:
+                self._reject_response(exchange, error.reason)
                 return
-            if late:
-                self._late = late
+            if deferred:
+                self._deferred = deferred
                 self.transport.pause_reading()
-                self.loop.call_soon(self._feed_late)
+                self.loop.call_soon(self._process_deferred)
             if payload:
                 self.handler.reply_body(exchange, payload)
             if body.done and self.exchange is exchange:
@@ -641,15 +641,15 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         else:
             self.handler.reply_body(exchange, data)
 
-    def _feed_late(self) -> None:
+    def _process_deferred(self) -> None:
         """Process the chunks that were deferred to this event loop iteration."""
-        late, self._late = self._late, b""
-        if late and self.exchange is not None and self.head is not None:
+        deferred, self._deferred = self._deferred, b""
+        if deferred and self.exchange is not None and self.head is not None:
             if not self._paused:
                 self.resume_reading()
-            self.data_received(late)
+            self.data_received(deferred)
 
-    def _complete(self, exchange: Exchange, keep: bool) -> None:
+    def _complete(self, exchange: Exchange, reusable: bool) -> None:
         """End the exchange after its response, and either reuse or close the connection."""
         request_done = exchange.request_done
         self._served = True
@@ -659,7 +659,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.reset()
         elif self._private:
             self.close()
-        elif keep and self.owner is not None and not self.transport.is_closing():
+        elif reusable and self.owner is not None and not self.transport.is_closing():
             self.state = _IDLE
             self.idle_since = self.loop.time()
             if self._paused:
@@ -675,17 +675,17 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self.exchange = None
         self.head = None
         self._body = None
-        self._late = b""
+        self._deferred = b""
 
-    def _refused(self, exchange: Exchange, detail: str) -> None:
+    def _reject_response(self, exchange: Exchange, detail: str) -> None:
         self.handler.upstream_failed(exchange, Reason.UPSTREAM_MALFORMED, detail)
 
     def _lost_in_exchange(self, exchange: Exchange) -> None:
         if not self._served and self.owner is not None:
             # The host closed the verified connection at its first request, or has crashed.
-            self.owner.broke(self)
-        if self.marking is None and self.transport.withdraw():
-            self.handler.not_begun(
+            self.owner.failed_first_exchange(self)
+        if self.signer is None and self.transport.withdraw():
+            self.handler.retry_unprocessed(
                 exchange
             )  # the connection closed before the flush, so nothing was sent
             return
@@ -711,11 +711,11 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
 
         The pool still tracks this connection, and may abort it, until `transport_closed` is called.
         """
-        self.deadlines.discard(self)
-        self.state = _GONE
+        self.checker.discard(self)
+        self.state = _CLOSED
         return self.transport.release(protocol)
 
-    def dismissed(self) -> None:
+    def transport_closed(self) -> None:
         """Leave the pool, because the transport that was handed over has closed."""
         self.handler.counters.upstream_connections -= 1
         if self.owner is not None:

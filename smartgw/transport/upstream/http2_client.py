@@ -23,28 +23,28 @@ from smartgw.transport.http2_fields import (
     plain_fields,
     read_response,
     request_fields,
-    switched,
+    as_upgrade_response,
 )
 from smartgw.transport.sockets import unsent
-from smartgw.transport.timeouts import NEVER, Deadlines
+from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http1_client import MAX_INTERIM, UpstreamConnection
-from smartgw.transport.upstream.pool import ANSWER_FOR, HostPool, PoolEndpoint, Pools
+from smartgw.transport.upstream.pool import REASON_FOR_PROOF, HostPool, PoolEndpoint, Pools
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import (
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     RequestHead,
     ResponseHead,
 )
 from smartgw_hosts.http.http2_session import REFUSED_STREAM, Http2ClientSession, StreamTransport
 from smartgw_hosts.http.writer import BufferedWriter
-from smartgw_hosts.protocol.challenge import Verdict, refused_as_elsewhere
+from smartgw_hosts.protocol.challenge import Verdict, refused_as_wrong_address
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tunnel.windows import GROWN, GrowingWindow, Windows
+from smartgw_hosts.tunnel.windows import GROWTH_BUDGET_BYTES, GrowingWindow, WindowBudget
 
-STREAMS: Final = 100
+DEFAULT_MAX_STREAMS: Final = 100
 """Maximum number of streams on a connection, unless the host allows fewer."""
 _STREAM_WINDOW: Final = 262_144
 """Initial flow control window of a response. The connection's window is large enough for all
@@ -52,10 +52,10 @@ streams, so a slow client delays only its own response.
 """
 _LINGER_SECONDS: Final = 5.0
 """Time for the host to read the last data before the connection closes."""
-_NEARLY: Final = 0.01  # timers can fire slightly early
+_TIMER_SLACK: Final = 0.01  # timers can fire slightly early
 
 
-class Opened(Protocol):
+class VerifiedConnection(Protocol):
     """A verified connection to a host, on which HTTP/2 is about to start.
 
     Attributes:
@@ -64,23 +64,23 @@ class Opened(Protocol):
     """
 
     bounds: Bounds
-    deadlines: Deadlines
+    checker: DeadlineChecker
     handler: ExchangeHandler
-    keep: float
+    idle_timeout: float
     loop: asyncio.AbstractEventLoop
-    names: FieldNames
+    names: HeaderClassifier
 
     def hand_over(self, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Pass the transport to a protocol, which must call `transport_closed` when it ends."""
 
-    def dismissed(self) -> None:
+    def transport_closed(self) -> None:
         """Release the transport that was handed over, because it has closed."""
 
 
 class ClientOwner(Protocol):
     """Receives the events of an HTTP/2 connection. Implemented by the pool that holds it."""
 
-    def has_room(self) -> None:
+    def stream_available(self) -> None:
         """Handle a stream that has become available, including on a new connection."""
 
     def overdue(self, client: "Http2Client", exchange: Exchange, now: float) -> float:
@@ -89,7 +89,7 @@ class ClientOwner(Protocol):
     def count_relay(self, change: int) -> None:
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
 
-    def forget(self, client: "Http2Client") -> None:
+    def remove_client(self, client: "Http2Client") -> None:
         """Remove a closed connection."""
 
 
@@ -106,19 +106,19 @@ class Http2Client(Http2ClientSession["ClientStream"]):
     """
 
     __slots__ = (
-        "_allowed",
-        "_first_window",
-        "_growth",
-        "_keep",
-        "_most",
+        "_configured_streams",
+        "_initial_window",
+        "_window_budget",
+        "_idle_timeout",
+        "_max_streams",
         "_owner",
         "_poll",
         "bounds",
         "deadline",
-        "deadlines",
+        "checker",
         "flushes",
         "handler",
-        "heard",
+        "last_received",
         "long_lived",
         "names",
         "opened",
@@ -130,12 +130,12 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     def __init__(
         self,
-        opened: Opened,
+        connection: VerifiedConnection,
         owner: ClientOwner,
-        windows: Windows,
+        windows: WindowBudget,
         scheme: bytes,
-        patience: float,
-        most: int = STREAMS,
+        settings_timeout: float,
+        max_streams: int = DEFAULT_MAX_STREAMS,
         window: int = _STREAM_WINDOW,
         *,
         any_resets: bool = False,
@@ -148,40 +148,40 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             max_streams: maximum number of concurrent streams.
             window: initial flow control window of each response, in bytes.
         """
-        handler, self.bounds = opened.handler, opened.bounds
+        handler, self.bounds = connection.handler, connection.bounds
         super().__init__(
-            handler.flush_queue, opened.loop, opened.bounds, most, window, any_resets=any_resets
+            handler.flush_queue, connection.loop, connection.bounds, max_streams, window, any_resets=any_resets
         )
-        self._h2.set_local_window_size(most * window + GROWN)
-        self._first_window = window
-        self._growth = windows
+        self._h2.set_local_window_size(max_streams * window + GROWTH_BUDGET_BYTES)
+        self._initial_window = window
+        self._window_budget = windows
         self.handler = handler
-        self.opened = opened
-        self.names = opened.names
+        self.opened = connection
+        self.names = connection.names
         self.scheme = scheme
         self.ready = self.reports = False
         self.speaks_grpc = True
         self.flushes = 0
         self.long_lived: set[int] = set()
         self._owner = owner
-        self._keep = opened.keep
-        self._allowed = self._most = most
-        transport = opened.hand_over(self)
+        self._idle_timeout = connection.idle_timeout
+        self._configured_streams = self._max_streams = max_streams
+        transport = connection.hand_over(self)
         self.transport = BufferedWriter(transport, self.handler.flush_queue)
         self._poll = select.poll()
         self._poll.register(transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
-        self.heard = self.loop.time()
-        self.deadline = self.heard + patience
-        self.deadlines = opened.deadlines
-        self.deadlines.add(self)
-        self.deadlines.hasten(self)
+        self.last_received = self.loop.time()
+        self.deadline = self.last_received + settings_timeout
+        self.checker = connection.checker
+        self.checker.add(self)
+        self.checker.schedule_if_near(self)
         self.flush_soon()
 
     # ---- called by the pool ----
 
     def open_stream(self) -> "ClientStream | None":
         """Return a stream for the next request, or None if all are in use."""
-        if self._leaving or self._closing or not self.ready or len(self.streams) >= self._most:
+        if self._draining or self._closing or not self.ready or len(self.streams) >= self._max_streams:
             return None
         if not self._h2.can_send_request or (not self.streams and self._poll.poll(0)):
             # Stream ids are exhausted, or the host has closed the socket and the loop has not
@@ -197,31 +197,31 @@ class Http2Client(Http2ClientSession["ClientStream"]):
     @property
     def idle(self) -> bool:
         """Whether the connection is usable and has no open streams."""
-        return self.ready and not (self.streams or self._leaving or self._closing)
+        return self.ready and not (self.streams or self._draining or self._closing)
 
     def leave(self) -> None:
         """Open no new streams. Close the connection after the open ones have ended."""
-        self._leaving = True
+        self._draining = True
         if not self.streams:
             self._end()
 
     # ---- the connection ----
 
     def data_received(self, data: bytes) -> None:
-        self.heard = self.loop.time()
+        self.last_received = self.loop.time()
         super().data_received(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._closing = True
-        self.deadlines.discard(self)
+        self.checker.discard(self)
         self._lose_streams(Reason.UPSTREAM_RESET, "")
-        self._owner.forget(self)
-        self.opened.dismissed()
+        self._owner.remove_client(self)
+        self.opened.transport_closed()
 
     def _flush(self) -> None:
         # Keep frames back from a closing connection, so that their requests can be retried.
         if not self.transport.is_closing():
-            self.flushes += not self._choked
+            self.flushes += not self._write_paused
             super()._flush()
 
     def _end(self) -> None:
@@ -243,59 +243,59 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         elif not self.streams:
             self.leave()
         else:
-            self._look_after(now)
+            self._check_slow_streams(now)
 
-    def _look_after(self, now: float) -> None:
+    def _check_slow_streams(self, now: float) -> None:
         """Health-check the host if the oldest request has waited too long.
 
         Responses that have started and are still open by then count as long-lived streams (3.7).
         """
-        seconds = self.deadlines.answer
+        seconds = self.checker.probe_after
         self.deadline = NEVER
         for stream in list(self.streams.values()):
-            if stream.responding and stream.asked + seconds <= now + _NEARLY:
+            if stream.responding and stream.sent_at + seconds <= now + _TIMER_SLACK:
                 self.became_long_lived(stream)
         for stream in self.streams.values():
             exchange = stream.unanswered
             if exchange is not None:
-                self.deadline = stream.asked + seconds
-                if self.deadline <= now + _NEARLY:
+                self.deadline = stream.sent_at + seconds
+                if self.deadline <= now + _TIMER_SLACK:
                     self.deadline = self._owner.overdue(self, exchange, now)
-                self.deadlines.hasten(self)
+                self.checker.schedule_if_near(self)
                 return
 
     # ---- received frames ----
 
-    def _settle(self) -> None:
+    def _apply_settings(self) -> None:
         """Apply the host's SETTINGS, such as its limit of streams."""
         settings = self._h2.remote_settings
-        self._most = min(self._allowed, settings[ngh2.Setting.MAX_CONCURRENT_STREAMS])
+        self._max_streams = min(self._configured_streams, settings[ngh2.Setting.MAX_CONCURRENT_STREAMS])
         if self.ready:
-            self._owner.has_room()
+            self._owner.stream_available()
         else:
-            self.agreed()
+            self.mark_ready()
 
-    def agreed(self) -> None:
+    def mark_ready(self) -> None:
         """Start accepting requests, because the host has sent its SETTINGS."""
         self.ready = True
-        self.deadline = self.loop.time() + self._keep
-        self._owner.has_room()
+        self.deadline = self.loop.time() + self._idle_timeout
+        self._owner.stream_available()
 
-    def _rest(self) -> None:
+    def _on_streams_closed(self) -> None:
         if not (self.streams or self._closing):
-            self.deadline = self.loop.time() + self._keep
-        self._owner.has_room()
+            self.deadline = self.loop.time() + self._idle_timeout
+        self._owner.stream_available()
 
     # ---- called by streams ----
 
     @property
-    def takes_websockets(self) -> bool:
+    def supports_websockets(self) -> bool:
         """Whether the host supports WebSockets over HTTP/2 (RFC 8441 3)."""
         return self._h2.remote_settings[ngh2.Setting.ENABLE_CONNECT_PROTOCOL] == 1
 
     def new_window(self, tenant: str) -> GrowingWindow:
         """Return the window of a response, whose growth counts toward the share of a tenant."""
-        return GrowingWindow(self._growth, tenant, self._first_window)
+        return GrowingWindow(self._window_budget, tenant, self._initial_window)
 
     def count_flood(self) -> None:
         self.handler.counters.http2_floods += 1
@@ -305,16 +305,16 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         number = self._h2.send_request(fields, end_stream=done)
         stream.flushes = self.flushes
         self.streams[number] = stream
-        self._allow_windows(1)
+        self._add_window_update_credit(1)
         self.flush_soon()
-        self.deadline = min(self.deadline, stream.asked + self.deadlines.answer)
+        self.deadline = min(self.deadline, stream.sent_at + self.checker.probe_after)
         return number
 
     def became_long_lived(self, stream: "ClientStream") -> None:
         """Record that a stream carries a WebSocket, or a response that stays open."""
-        if self.has(stream) and stream.number not in self.long_lived:
+        if self.is_stream_open(stream) and stream.number not in self.long_lived:
             self.long_lived.add(stream.number)
-            self._owner.has_room()
+            self._owner.stream_available()
 
     def relay(self, change: int) -> None:
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
@@ -339,9 +339,9 @@ class ClientStream(UpstreamStream):
         "_tenant",
         "_upgraded",
         "_upgrading",
-        "_web",
+        "_grpc_web",
         "_window",
-        "asked",
+        "sent_at",
         "exchange",
         "flushes",
         "held",
@@ -350,7 +350,7 @@ class ClientStream(UpstreamStream):
     )
 
     def __init__(self, client: Http2Client, h2: ngh2.Connection) -> None:
-        self.asked = client.loop.time()
+        self.sent_at = client.loop.time()
         self.exchange: Exchange | None = None
         self.flushes = 0
         self.held = 0
@@ -364,7 +364,7 @@ class ClientStream(UpstreamStream):
         self._relay: asyncio.Protocol | None = None
         self._upgraded: str | None = None
         self._upgrading = False
-        self._web: GrpcWebCall | None = None
+        self._grpc_web: GrpcWebCall | None = None
         self._tenant = ""
         self._window: GrowingWindow | None = None
 
@@ -389,21 +389,21 @@ class ClientStream(UpstreamStream):
         client = self._client
         self.exchange = exchange
         self._tenant = exchange.tenant
-        fields = request_fields(request, exchange.told(request), exchange.request_id, client.scheme)
+        fields = request_fields(request, exchange.identity_lines(request), exchange.request_id, client.scheme)
         # Otherwise this is a tunnel to an HTTP/1 app, whose agent closes the app's connection.
-        if client.speaks_grpc and (headers.CREDENTIAL in request.noted or exchange.routed):
+        if client.speaks_grpc and (headers.CREDENTIAL in request.captured or exchange.routed):
             fields = without_connection_auth(fields)
         upgrade = exchange.upgrade
         # WebSocket is the only upgrade that an HTTP/2 app supports.
         if (
             upgrade is not None
-            and client.takes_websockets
+            and client.supports_websockets
             and (upgrade == b"websocket" or not client.speaks_grpc)
         ):
             self._upgrading = True
             self.number = client.begin(self, connect_fields(fields, upgrade), False)
             return
-        self._web = GrpcWebCall.of(fields) if client.speaks_grpc else None
+        self._grpc_web = GrpcWebCall.from_headers(fields) if client.speaks_grpc else None
         done = exchange.request_done and not pending and not exchange.trailers
         self.number = client.begin(self, fields, done)
         for payload in pending or ():
@@ -412,7 +412,7 @@ class ClientStream(UpstreamStream):
             self.send_end(exchange.trailers)
 
     def send_body(self, payload: bytes) -> None:
-        exchange, web = self.exchange, self._web
+        exchange, web = self.exchange, self._grpc_web
         if web is not None and exchange is not None:
             try:
                 payload = web.request_body(payload)
@@ -420,19 +420,19 @@ class ClientStream(UpstreamStream):
                 handler = self._client.handler
                 handler.run(
                     exchange,
-                    handler.give_up,
+                    handler.fail,
                     Reason.BAD_REQUEST,
                     "the gRPC-Web request body is not valid base64",
                 )
                 return
-        if payload and self._client.has(self):
+        if payload and self._client.is_stream_open(self):
             self._h2.send_data(self.number, payload)
             self._client.flush_soon()
-            self._client.hold_back(self)
+            self._client.apply_backpressure(self)
 
     def send_end(self, trailers: list[bytes]) -> None:
         # The stream of a WebSocket is ended by its relay.
-        if self._client.has(self) and not self._upgrading:
+        if self._client.is_stream_open(self) and not self._upgrading:
             if fields := plain_fields(trailers):
                 self._h2.send_trailers(self.number, fields)
             else:
@@ -448,14 +448,14 @@ class ClientStream(UpstreamStream):
             (downstream.pause_reading if blocked else downstream.resume_reading)()
 
     def unsent(self) -> int:
-        queued = self._h2.queued_body_size(self.number) if self._client.has(self) else 0
+        queued = self._h2.queued_body_size(self.number) if self._client.is_stream_open(self) else 0
         return queued + unsent(self._client.transport)
 
     def reset(self) -> None:
-        self._forget()
+        self._detach()
         self._client.cancel(self)
 
-    def cut(self) -> None:
+    def abort_all(self) -> None:
         exchange, handler = self.exchange, self._client.handler
         if exchange is not None:
             detail = "the host is no longer trusted"
@@ -472,37 +472,37 @@ class ClientStream(UpstreamStream):
             return
         handler, request = client.handler, exchange.request
         if self._upgrading:
-            fields = switched(fields, request, exchange.upgrade or b"")
+            fields = as_upgrade_response(fields, request, exchange.upgrade or b"")
         try:
-            sized = done and self._web is None
+            bodyless = done and self._grpc_web is None
             head = read_response(
                 fields,
-                done=sized,
+                done=bodyless,
                 names=client.names,
                 bounds=client.bounds,
                 request_method=request.method,
             )
         except MessageRefused as refused:
-            self._refused(exchange, refused.reason)
+            self._reject_response(exchange, refused.reason)
             return
         if not client.reports:
-            head.noted.pop(headers.ANSWER, None)
+            head.captured.pop(headers.ANSWER, None)
         if head.status == 101:
             handler.run(exchange, handler.switch, head, self)
         elif head.status < 200:
             self._interim += 1
             if self._interim > MAX_INTERIM:
-                self._refused(exchange, f"more than {MAX_INTERIM} interim responses")
+                self._reject_response(exchange, f"more than {MAX_INTERIM} interim responses")
             else:
                 handler.run(exchange, handler.interim, head)
         else:
             self._answered = True
             if head.length < 0 and not done and headers.is_event_stream(head):
                 client.became_long_lived(self)
-            if self._web is not None:
-                self._answer_web(exchange, self._web, head, done)
+            if self._grpc_web is not None:
+                self._start_grpc_web_response(exchange, self._grpc_web, head, done)
                 return
-            if head.length > 0 and not done and not client.has(self):
+            if head.length > 0 and not done and not client.is_stream_open(self):
                 self._head = head  # the stream has already ended, so the body follows immediately
             else:
                 self._reply(exchange, head, b"", done)
@@ -517,12 +517,12 @@ class ClientStream(UpstreamStream):
         except Exception as error:  # the same read may contain other streams
             handler.crashed(exchange, error)
 
-    def _answer_web(
+    def _start_grpc_web_response(
         self, exchange: Exchange, web: GrpcWebCall, head: ResponseHead, done: bool
     ) -> None:
         """Start the response to a gRPC-Web call, which always has a body for the trailers."""
         handler = self._client.handler
-        head.lines = web.answer_lines(head.lines)
+        head.lines = web.response_lines(head.lines)
         trailers = [line for line in head.lines if line.startswith(b"grpc-")] if done else []
         handler.run(exchange, handler.reply, head, b"", False)
         if done:
@@ -537,12 +537,12 @@ class ClientStream(UpstreamStream):
         elif payload and relay is not None:
             relay.data_received(payload)
         elif payload and exchange is not None:
-            told = payload if self._web is None else self._web.answer_body(payload)
-            handler.run(exchange, handler.reply_body, told)
-        self._client.took(self, len(payload))
+            encoded = payload if self._grpc_web is None else self._grpc_web.response_body(payload)
+            handler.run(exchange, handler.reply_body, encoded)
+        self._client.consume(self, len(payload))
         if done:
             self.take_end([])
-        elif self._client.has(self):
+        elif self._client.is_stream_open(self):
             self._grow_window(len(payload))
 
     def _grow_window(self, received: int) -> None:
@@ -551,7 +551,7 @@ class ClientStream(UpstreamStream):
         if window is None:
             window = self._client.new_window(self._tenant)
             self._window = window
-        if window.passed(received, paused=self.paused, now=self._client.loop.time()):
+        if window.record_received(received, paused=self.paused, now=self._client.loop.time()):
             self._h2.set_local_window_size(window.size, stream_id=self.number)
 
     def take_end(self, trailers: list[bytes]) -> None:
@@ -560,11 +560,11 @@ class ClientStream(UpstreamStream):
         if relay is not None:
             relay.eof_received()
         elif exchange is not None:
-            if self._web is not None:
+            if self._grpc_web is not None:
                 passing = headers.passing_trailers(trailers, self._client.names)
                 if exchange.routed is not None:
                     passing = without_names(passing, exchange.routed.guarded_in_response)
-                handler.run(exchange, handler.reply_body, self._web.trailers(passing))
+                handler.run(exchange, handler.reply_body, self._grpc_web.trailers(passing))
                 trailers = []
             self._complete(exchange)
             handler.run(exchange, handler.reply_end, trailers)
@@ -581,7 +581,7 @@ class ClientStream(UpstreamStream):
             and not (self._answered or self._interim)
         ):
             handler = self._client.handler
-            handler.run(exchange, handler.not_begun)
+            handler.run(exchange, handler.retry_unprocessed)
         elif exchange is not None or self._relay is not None:
             self.lost(Reason.UPSTREAM_RESET, f"the host reset the stream (HTTP/2 error {error})")
 
@@ -595,7 +595,7 @@ class ClientStream(UpstreamStream):
             relay.connection_lost(None)
         elif exchange is not None and self.flushes == self._client.flushes:
             # No part of the request has left this process.
-            handler.run(exchange, handler.not_begun)
+            handler.run(exchange, handler.retry_unprocessed)
         elif exchange is not None:
             handler.run(exchange, handler.upstream_failed, reason, detail)
 
@@ -605,7 +605,7 @@ class ClientStream(UpstreamStream):
     def resume_reading(self) -> None:
         self._client.resume(self)
 
-    def _refused(self, exchange: Exchange, detail: str) -> None:
+    def _reject_response(self, exchange: Exchange, detail: str) -> None:
         handler = self._client.handler
         handler.run(exchange, handler.upstream_failed, Reason.UPSTREAM_MALFORMED, detail)
 
@@ -617,12 +617,12 @@ class ClientStream(UpstreamStream):
         """
         exchange.upstream = None
         sending = self._upgrading or not exchange.request_done
-        left = sending or (self._client.has(self) and self._h2.queued_body_size(self.number) > 0)
-        self._forget()
-        if left:
+        unfinished = sending or (self._client.is_stream_open(self) and self._h2.queued_body_size(self.number) > 0)
+        self._detach()
+        if unfinished:
             self._client.cancel(self)
 
-    def _forget(self) -> None:
+    def _detach(self) -> None:
         self.exchange = None
         if self.paused:
             self._client.resume(self)
@@ -638,7 +638,7 @@ class ClientStream(UpstreamStream):
         transport = StreamTransport(self._client, self._h2, self)
         return cast("asyncio.Transport", transport), b""
 
-    def dismissed(self) -> None:
+    def transport_closed(self) -> None:
         self._client.relay(-1)
 
 
@@ -664,10 +664,10 @@ class Http2HostPool(HostPool):
 
     # ---- assigning streams ----
 
-    def take(self, exchange: Exchange) -> UpstreamStream | None:
+    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
         stream = self._stream()
         if stream is None:
-            self.await_one(exchange)
+            self.enqueue(exchange)
         return stream
 
     def _stream(self) -> ClientStream | None:
@@ -676,17 +676,17 @@ class Http2HostPool(HostPool):
                 return stream
         return None
 
-    def has_room(self) -> None:
+    def stream_available(self) -> None:
         """Give a free stream to the next waiting request."""
         if not self.retired:
-            self.pools.resting[self] = None
+            self.pools.with_idle[self] = None
         while (exchange := self._next()) is not None:
             stream = self._stream()
             if stream is None:
                 self.dial()
                 return
             self.waiting.take(exchange)
-            self.pools.handler.carry(exchange, stream)
+            self.pools.handler.stream_ready(exchange, stream)
 
     def _next(self) -> Exchange | None:
         return self.waiting.first(_NO_SHARES, 1)
@@ -705,43 +705,43 @@ class Http2HostPool(HostPool):
         if connection is None:
             super().dial()
         else:
-            self._speak(connection)
+            self._start_http2(connection)
 
     def is_full(self) -> bool:
-        opening = self._endpoint.dialing or not all(client.ready for client in self._clients)
-        return not opening and super().is_full()
+        connecting = self._endpoint.dialing or not all(client.ready for client in self._clients)
+        return not connecting and super().is_full()
 
-    def wants_one(self) -> bool:
-        return not self._endpoint.dialing and super().wants_one()
+    def needs_connection(self) -> bool:
+        return not self._endpoint.dialing and super().needs_connection()
 
     def serve(self, exchange: Exchange, connection: UpstreamConnection | None) -> None:
         if connection is None:
             self.dial()
         else:
-            self._speak(connection)
+            self._start_http2(connection)
 
-    def _speak(self, connection: UpstreamConnection) -> None:
+    def _start_http2(self, connection: UpstreamConnection) -> None:
         scheme = self.address.partition(":")[0].encode()
         client = Http2Client(
-            opened=connection,
+            connection=connection,
             owner=self,
             windows=self.pools.windows,
             scheme=scheme,
-            patience=self.pools.silence,
+            settings_timeout=self.pools.silence,
         )
         self._clients[client] = None
 
-    def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
-        self.turn_away(ANSWER_FOR[verdict.reason], moving=refused_as_elsewhere(verdict))
+    def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
+        self.fail_waiting(REASON_FOR_PROOF[verdict.reason], moving=refused_as_wrong_address(verdict))
 
-    def forget(self, client: Http2Client) -> None:
+    def remove_client(self, client: Http2Client) -> None:
         """Remove a closed connection. If it never spoke HTTP/2, no request was sent on it."""
         del self._clients[client]
         if not client.ready and not self.retired:
             text = f"Host {self.host_id} announces HTTP/2, but its app does not speak HTTP/2"
             _log(logging.WARNING, self.host_id, text)
-            self.doubt(self._endpoint, text)
-            self.turn_away(Reason.UPSTREAM_REFUSED)
+            self.mark_suspect(self._endpoint, text)
+            self.fail_waiting(Reason.UPSTREAM_REFUSED)
 
     # ---- open connections ----
 
@@ -750,11 +750,11 @@ class Http2HostPool(HostPool):
 
     def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
         """Health-check a host that is slow to respond, unless it has sent data recently."""
-        due = client.heard + self.pools.probe_after
+        due = client.last_received + self.pools.probe_after
         if now < due:
             return due
         self.pools.handler.unanswered(exchange, now)
-        return self.ask(now)
+        return self.check_liveness(now)
 
     def count_relay(self, change: int) -> None:
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
@@ -762,7 +762,7 @@ class Http2HostPool(HostPool):
 
     def close_idle(self, endpoint: PoolEndpoint) -> None:
         super().close_idle(endpoint)
-        self.pools.resting.pop(self, None)
+        self.pools.with_idle.pop(self, None)
         for client in list(self._clients):
             client.leave()
 

@@ -9,36 +9,36 @@ from typing import Protocol
 
 from smartgw_hosts.registry.token_bucket import TokenBucket
 
-RATE, BURST = 200.0, 20.0
+CHECK_RATE, CHECK_BURST = 200.0, 20.0
 """Maximum checks per second and burst size, because thousands of hosts may be slow at once."""
-_NEARLY = 0.99  # timers can fire slightly early
+_TIMER_FACTOR = 0.99  # timers can fire slightly early
 # A check that overruns its timeout by this many seconds means that this process stalled, not the
 # host (contract 1.7).
-_STALL = 0.5
+_STALL_SECONDS = 0.5
 # Seconds between two checks when the first failed immediately.
-_PAUSE = 0.25
+_PAUSE_SECONDS = 0.25
 
 
-class Asked(Protocol):
+class CheckTarget(Protocol):
     """A host, or one gateway of a peer.
 
     Attributes:
         last_response: monotonic time of its last response of any kind.
     """
 
-    heard: float
+    last_response: float
 
-    async def answers(self) -> bool:
+    async def is_reachable(self) -> bool:
         """Open a new connection. Return False if there is no response, not even a refusal."""
 
-    def fell_silent(self) -> bool:
+    def on_unresponsive(self) -> bool:
         """Retry elsewhere all requests for which that is safe.
 
         Return whether other requests are still waiting for this target.
         """
 
 
-class Asking(Protocol):
+class CheckContext(Protocol):
     """The settings and counters that all liveness checks of a process share.
 
     Attributes:
@@ -49,7 +49,7 @@ class Asking(Protocol):
     """
 
     loop: asyncio.AbstractEventLoop
-    questions: TokenBucket
+    check_budget: TokenBucket
     probe_after: float
     connect_seconds: float
     silence: float
@@ -58,13 +58,13 @@ class Asking(Protocol):
         """Run a check in the background."""
 
 
-class Liveness:
+class LivenessCheck:
     """Checks one host or gateway while requests are waiting for it."""
 
-    def __init__(self, asked: Asked, pools: Asking) -> None:
-        self._asked = asked
+    def __init__(self, target: CheckTarget, pools: CheckContext) -> None:
+        self._target = target
         self._pools = pools
-        self._asking = False
+        self._checking = False
 
     def overdue(self, now: float) -> float:
         """Start a check for a slow request, unless there was a recent response.
@@ -72,29 +72,29 @@ class Liveness:
         Return the time of the next call.
         """
         pools = self._pools
-        due = self._asked.heard + pools.probe_after * _NEARLY
-        if self._asking or now < due:
+        due = self._target.last_response + pools.probe_after * _TIMER_FACTOR
+        if self._checking or now < due:
             return max(due, now + pools.probe_after / 2)
-        wait = pools.questions.take(now)
+        wait = pools.check_budget.take(now)
         if not wait:
-            self._asking = True
-            pools.spawn(self._ask())
+            self._checking = True
+            pools.spawn(self._check())
         return now + max(wait, pools.probe_after)
 
-    async def _ask(self) -> None:
+    async def _check(self) -> None:
         """Repeat the check until there is a response or no request is waiting."""
-        pools, asked = self._pools, self._asked
-        since = began = pools.loop.time()
+        pools, target = self._pools, self._target
+        since = started = pools.loop.time()
         try:
-            while not await asked.answers() and asked.heard <= since:
+            while not await target.is_reachable() and target.last_response <= since:
                 now = pools.loop.time()
-                if now - began > pools.connect_seconds + _STALL:
+                if now - started > pools.connect_seconds + _STALL_SECONDS:
                     since = now
-                elif now - since >= pools.silence * _NEARLY and not asked.fell_silent():
+                elif now - since >= pools.silence * _TIMER_FACTOR and not target.on_unresponsive():
                     return
-                if now - began < _PAUSE:
-                    await asyncio.sleep(_PAUSE)
-                began = pools.loop.time()
-            asked.heard = pools.loop.time()
+                if now - started < _PAUSE_SECONDS:
+                    await asyncio.sleep(_PAUSE_SECONDS)
+                started = pools.loop.time()
+            target.last_response = pools.loop.time()
         finally:
-            self._asking = False
+            self._checking = False

@@ -11,57 +11,57 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.transport.upstream.peer_pool import PeerLinks
+from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
-EVERY: Final = 2.0
-AT_ONCE: Final = 16
+PEER_CHECK_INTERVAL: Final = 2.0
+MAX_CONCURRENT_CHECKS: Final = 16
 
 _log = logging.getLogger(__name__)
 
 
-class PeerReach:
+class PeerReachability:
     """Periodically checks whether each peer cluster is reachable.
 
     One gateway per cluster is checked, and all of them if that one fails. `unreachable` maps each
     cluster without a responding gateway to the errors, by gateway URL.
     """
 
-    def __init__(self, links: PeerLinks, view: Callable[[], ClusterView]) -> None:
+    def __init__(self, peer_pools: PeerPools, view: Callable[[], ClusterView]) -> None:
         self.unreachable: dict[str, Mapping[str, str]] = {}
-        self._links = links
+        self._peer_pools = peer_pools
         self._view = view
-        self._room = asyncio.Semaphore(AT_ONCE)
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
 
     async def run(self) -> None:
         """Check the clusters until this is cancelled."""
         while True:
-            await asyncio.sleep(EVERY)
+            await asyncio.sleep(PEER_CHECK_INTERVAL)
             peers = self._view().peers
-            for gone in self.unreachable.keys() - peers.keys():
-                del self.unreachable[gone]
+            for removed in self.unreachable.keys() - peers.keys():
+                del self.unreachable[removed]
             try:
-                await asyncio.gather(*map(self._look, peers))
+                await asyncio.gather(*map(self._check, peers))
             except Exception:  # an internal error must not stop the checks
                 _log.exception("Failed to check whether the other clusters are reachable")
 
-    async def _look(self, cluster_id: str) -> None:
-        link = self._links.link(cluster_id)
-        if link is None:
+    async def _check(self, cluster_id: str) -> None:
+        pool = self._peer_pools.get(cluster_id)
+        if pool is None:
             return
-        async with self._room:
-            failed = await link.examine(whole=cluster_id in self.unreachable)
+        async with self._semaphore:
+            failed = await pool.check_gateways(all_gateways=cluster_id in self.unreachable)
             if failed:
                 # Check again, because a restarting gateway is briefly unreachable.
-                failed = await link.examine(whole=True)
-        if failed and len(failed) == len(link.endpoints):
+                failed = await pool.check_gateways(all_gateways=True)
+        if failed and len(failed) == len(pool.endpoints):
             self.unreachable[cluster_id] = failed
         else:
             self.unreachable.pop(cluster_id, None)
 
 
-_AGAIN_SECONDS = 60.0
+_RESOLVE_INTERVAL = 60.0
 _TIMEOUT = 5.0
 
 Endpoints = frozenset[tuple[str, int]]
@@ -74,47 +74,47 @@ class GatewayResolver:
     with the dialer.
     """
 
-    def __init__(self, tell: Callable[[Endpoints], None], resolver: CachingResolver) -> None:
-        self._tell = tell
+    def __init__(self, on_change: Callable[[Endpoints], None], resolver: CachingResolver) -> None:
+        self._on_change = on_change
         self._resolver = resolver
         self._listed: Endpoints = frozenset()
         self._names: dict[tuple[str, int], Endpoints] = {}
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def follow(self, view: ClusterView) -> None:
+    def update(self, view: ClusterView) -> None:
         """Apply a new list of clusters. Literal IP addresses take effect immediately."""
         self._listed = view.endpoints
         listed = () if view.clusters is None else view.clusters.clusters
-        every = {(one.host, one.port) for cluster in listed for one in cluster.gateways}
+        all_addresses = {(gateway.host, gateway.port) for cluster in listed for gateway in cluster.gateways}
         known = self._names
-        self._names = {name: known.get(name, frozenset()) for name in every - self._listed}
-        self._told()
+        self._names = {name: known.get(name, frozenset()) for name in all_addresses - self._listed}
+        self._notify()
         if self._names and self._task is None:
-            self._task = asyncio.create_task(self._resolve_again(), name="gateway address resolver")
+            self._task = asyncio.create_task(self._resolve_periodically(), name="gateway address resolver")
         self._changed.set()
 
     async def stop(self) -> None:
         """Stop resolving."""
-        await end(self._task)
+        await cancel_and_wait(self._task)
 
-    def _told(self) -> None:
-        self._tell(self._listed.union(*self._names.values()))
+    def _notify(self) -> None:
+        self._on_change(self._listed.union(*self._names.values()))
 
-    async def _resolve_again(self) -> None:
+    async def _resolve_periodically(self) -> None:
         while True:
             self._changed.clear()
             await asyncio.gather(*(self._resolve(*name) for name in self._names))
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_AGAIN_SECONDS):
+                async with asyncio.timeout(_RESOLVE_INTERVAL):
                     await self._changed.wait()
 
     async def _resolve(self, host: str, port: int) -> None:
         """Resolve a name and report its addresses. On failure, keep the previous addresses."""
         with contextlib.suppress(OSError):
             async with asyncio.timeout(_TIMEOUT):
-                found = await self._resolver.resolve(host, proven=True)
-            places = frozenset((ip, port) for ip in found)
-            if self._names.get((host, port), places) != places:
-                self._names[host, port] = places
-                self._told()
+                ips = await self._resolver.resolve(host, proven=True)
+            addresses = frozenset((ip, port) for ip in ips)
+            if self._names.get((host, port), addresses) != addresses:
+                self._names[host, port] = addresses
+                self._notify()

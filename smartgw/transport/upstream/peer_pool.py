@@ -22,26 +22,26 @@ from smartgw.routing.clusters.forward_tokens import (
 )
 from smartgw.routing.clusters.peer_hello import PATH, Handshake, finish, hello
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.routing.rules.document import SomeHosts
+from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import PENDING_LIMIT, Exchange, UpstreamStream
 from smartgw.transport.upstream.dialer import ConnectFailed
-from smartgw.transport.upstream.http1_client import Marking, UpstreamConnection
-from smartgw.transport.upstream.pool import ANSWER_FOR, ExchangePool, PoolEndpoint, Pools
+from smartgw.transport.upstream.http1_client import ForwardSigner, UpstreamConnection
+from smartgw.transport.upstream.pool import REASON_FOR_PROOF, ExchangePool, PoolEndpoint, Pools
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.ownership.clusters import Cluster, Gateway
-from smartgw_hosts.pinned_tls import key_of
-from smartgw_hosts.protocol.addresses import authority_of
-from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_elsewhere
+from smartgw_hosts.pinned_tls import peer_public_key
+from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_wrong_address
 
 # The receiver announces its idle timeout. The sender closes earlier, which leaves time for a
 # request that is already in transit.
-_PART_OF_KEPT = 0.8
+_IDLE_TIMEOUT_FRACTION = 0.8
 
 
-class PeerOpening(Marking):
+class PeerHandshake(ForwardSigner):
     """The handshake and token signer of one peer connection. See `http1_client.py`.
 
     Attributes:
@@ -56,110 +56,110 @@ class PeerOpening(Marking):
         "_loop",
         "_nonce",
         "_offset_ms",
-        "_ring",
-        "_sealer",
+        "_keyring",
+        "_signer",
         "_url",
-        "kept",
-        "link",
+        "idle_timeout",
+        "session",
     )
 
     def __init__(
         self,
         cluster: Cluster,
         gateway: Gateway,
-        ring: Keyring,
+        keyring: Keyring,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._cluster = cluster
         self._gateway = gateway
         self._url = gateway.url
-        self._ring = ring
+        self._keyring = keyring
         self._loop = loop
         self._nonce = b""
         self._counter = 0
         self._offset_ms = 0
-        self.kept = 0.0
-        self.link: Handshake | None = None
-        self._sealer: TokenSigner | None = None
+        self.idle_timeout = 0.0
+        self.session: Handshake | None = None
+        self._signer: TokenSigner | None = None
 
-    def question(self, transport: asyncio.Transport) -> bytes | Verdict:
+    def build_request(self, transport: asyncio.Transport) -> bytes | Verdict:
         """Return the handshake request, or a failure if the TLS key is not the peer's."""
         tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
-        if tls is not None and key_of(tls) not in self._cluster.keys:
+        if tls is not None and peer_public_key(tls) not in self._cluster.keys:
             return Verdict(Proof.BAD_SIGNATURE, "the peer's TLS key is not listed in the directory")
         # Use a new nonce for each connection, because a name may first resolve to the wrong server.
         self._nonce = os.urandom(NONCE_BYTES)
-        value = hello(self._ring, self._cluster.id, self._nonce)
+        value = hello(self._keyring, self._cluster.id, self._nonce)
         if value is None:
             return Verdict(Proof.REFUSED, "the directory lists no key for this peer")
-        host = authority_of(self._gateway.host, self._gateway.port).encode()
+        host = format_authority(self._gateway.host, self._gateway.port).encode()
         return (
             b"POST %b HTTP/1.1\r\nHost: %b\r\nx-smartgw-link: %b\r\nContent-Length: 0\r\n\r\n"
         ) % (PATH, host, value)
 
-    def judge(self, status: int, body: bytes) -> Verdict:
+    def verify(self, status: int, body: bytes) -> Verdict:
         if status != 200:
             hint = (
                 ": the peer does not list this cluster's key, or has not loaded the directory yet"
             )
             return Verdict(Proof.BAD_STATUS, f"status {status}{hint if status == 404 else ''}")
-        found = finish(body.strip(), self._ring, self._cluster.id, self._nonce)
-        if not isinstance(found, Handshake):
+        result = finish(body.strip(), self._keyring, self._cluster.id, self._nonce)
+        if not isinstance(result, Handshake):
             return Verdict(
-                Proof.BAD_SIGNATURE, f"the peer did not prove its cluster's key: {found.value}"
+                Proof.BAD_SIGNATURE, f"the peer did not prove its cluster's key: {result.value}"
             )
-        self.link = found
-        self._sealer = TokenSigner(found.key, found.nonce)
-        self.kept = found.kept * _PART_OF_KEPT
-        self._offset_ms = found.time_ms - int(self._loop.time() * 1000)
+        self.session = result
+        self._signer = TokenSigner(result.key, result.nonce)
+        self.idle_timeout = result.idle_timeout * _IDLE_TIMEOUT_FRACTION
+        self._offset_ms = result.time_ms - int(self._loop.time() * 1000)
         return Verdict(Proof.OK)
 
     @property
     def key(self) -> bytes | None:
         """The id of the key that both sides proved, None before the handshake."""
-        return None if self.link is None else self.link.key.key_id
+        return None if self.session is None else self.session.key.key_id
 
     def head(self, exchange: Exchange, request: RequestHead) -> bytes:
-        sealer, view = self._sealer, exchange.view
-        asked, kind = exchange.asked, exchange.forward
-        assert sealer is not None, "requests are sent only after the handshake"
-        assert asked is not None, "only routed requests are forwarded"
+        signer, view = self._signer, exchange.view
+        target, kind = exchange.target, exchange.forward
+        assert signer is not None, "requests are sent only after the handshake"
+        assert target is not None, "only routed requests are forwarded"
         assert kind is not None, "the router sets the reason for a forward"
         assert view is not None, "peers exist only with a directory"
         epoch = view.epoch
         assert epoch is not None, "peers exist only with a directory"
         now = self._loop.time()
-        left = int((exchange.until - now) * 1000)
+        remaining_ms = int((exchange.response_deadline - now) * 1000)
         self._counter += 1
         exchange.track_attempts().peer_url = self._url
-        sealed = sealer.seal(
+        token = signer.seal(
             kind,
             exchange.downstream.client_address.caller_scheme(request),
             epoch,
             exchange.client,
-            asked.app_id,
+            target.app_id,
             int(now * 1000) + self._offset_ms,
-            max(0, min(left, MAX_REMAINING_MS)),
+            max(0, min(remaining_ms, MAX_REMAINING_MS)),
             self._counter,
             request.method,
             request.authority,
             request.target,
-            None if exchange.routed is None else _chosen(exchange, asked),
+            None if exchange.routed is None else _selected_hosts(exchange, target),
             exchange.consumer,
             # Older gateways do not know this flag, so it is set only for apps that need it.
-            asked.policy.terms is not None and exchange.inside,
+            target.policy.access is not None and exchange.private,
         )
         return headers.forward_head(
-            request, sealed, exchange.forwarding, exchange.request_id, exchange.upgrade
+            request, token, exchange.forwarding, exchange.request_id, exchange.upgrade
         )
 
 
-def _chosen(exchange: Exchange, asked: VirtualHost) -> SomeHosts | None:
+def _selected_hosts(exchange: Exchange, target: VirtualHost) -> HostSubset | None:
     """Return the hosts that a route selected, or None if the hostname is enough for the peer."""
-    if isinstance(asked.upstream, SomeHosts):
-        return asked.upstream
+    if isinstance(target.upstream, HostSubset):
+        return target.upstream
     vhost = exchange.vhost
-    return None if vhost is None or vhost.app_id == asked.app_id else SomeHosts()
+    return None if vhost is None or vhost.app_id == target.app_id else HostSubset()
 
 
 # An unreachable gateway is retried in the background, so that no request waits for a gateway that
@@ -174,7 +174,7 @@ _MAX_AVOIDED_APPS = 4096
 _MAX_SUBSETS = 16
 """Maximum number of pools for subsets of one peer's gateways."""
 
-FIRST_DIALS, _MOST_DIALS = 32, 256
+INITIAL_DIAL_WINDOW, _MAX_DIAL_WINDOW = 32, 256
 """The initial and the maximum size of a `DialWindow`."""
 _BUSY = Verdict(Proof.UNREACHABLE, "busy with handshakes")
 """The verdict for a dropped handshake that is retried. No request fails, and the gateway stays in
@@ -194,22 +194,22 @@ class DialWindow:
     __slots__ = ("_halved_at", "size")
 
     def __init__(self) -> None:
-        self.size = FIRST_DIALS
+        self.size = INITIAL_DIAL_WINDOW
         self._halved_at = 0.0
 
     def succeed(self, *, wanted: bool) -> None:
         """Grow the window if requests are still waiting (`wanted`), and reset it otherwise."""
-        self.size = min(self.size + 1, _MOST_DIALS) if wanted else FIRST_DIALS
+        self.size = min(self.size + 1, _MAX_DIAL_WINDOW) if wanted else INITIAL_DIAL_WINDOW
 
-    def back_off(self, began: float, now: float) -> bool:
+    def back_off(self, started: float, now: float) -> bool:
         """Halve the window after a dropped handshake. Return False if it cannot shrink further.
 
         All handshakes that started before the last halving count as a single loss.
         """
-        if began < self._halved_at:
+        if started < self._halved_at:
             return True
         if self.size == 1:
-            self.size = FIRST_DIALS
+            self.size = INITIAL_DIAL_WINDOW
             return False
         self.size = self.size // 2
         self._halved_at = now
@@ -246,31 +246,31 @@ class PeerPool(ExchangePool):
 
     __slots__ = (
         "_cluster",
-        "_gates",
+        "_gateways",
         "_hostless",
-        "_links",
+        "_peer_pools",
         "_retired",
-        "_ring",
+        "_keyring",
         "_subsets",
         "excluded",
     )
 
     def __init__(
-        self, links: "PeerLinks", cluster: Cluster, ring: Keyring, excluded: frozenset[str]
+        self, peer_pools: "PeerPools", cluster: Cluster, keyring: Keyring, excluded: frozenset[str]
     ) -> None:
-        super().__init__(links.pools, cluster_id=cluster.id)
+        super().__init__(peer_pools.pools, cluster_id=cluster.id)
         self.excluded = excluded
         self._subsets: dict[frozenset[str], PeerPool] = {}
         # By app and gateway URL: when the gateway last reported that it has no host for the app.
         self._hostless: dict[str, dict[str, float]] = {}
-        self._links = links
+        self._peer_pools = peer_pools
         self._retired: list[GatewayEndpoint] = []
-        self._gates: list[GatewayEndpoint] = []
-        self.follow(cluster, ring)
+        self._gateways: list[GatewayEndpoint] = []
+        self.update(cluster, keyring)
 
-    def _set_gates(self, gates: list[GatewayEndpoint]) -> None:
-        self._gates = gates
-        self.endpoints = list(gates)
+    def _set_gateways(self, gateways: list[GatewayEndpoint]) -> None:
+        self._gateways = gateways
+        self.endpoints = list(gateways)
 
     # ---- gateways without hosts for an app (4.7) ----
 
@@ -282,12 +282,12 @@ class PeerPool(ExchangePool):
         if reported is None:
             return self
         now = self.pools.loop.time()
-        lately = _since(reported, now - _AVOID_LARGE_SECONDS)
-        if not lately:
+        recent = _reported_since(reported, now - _AVOID_LARGE_SECONDS)
+        if not recent:
             del self._hostless[app_id]
             return self
-        subset = None if 0 <= request.length <= PENDING_LIMIT else self._subset(lately)
-        return subset or self._subset(_since(reported, now - _AVOID_SECONDS)) or self
+        subset = None if 0 <= request.length <= PENDING_LIMIT else self._subset(recent)
+        return subset or self._subset(_reported_since(reported, now - _AVOID_SECONDS)) or self
 
     def had_no_host(self, exchange: Exchange) -> "PeerPool | None":
         """Record that the gateway that responded has no host for the exchange's app.
@@ -296,107 +296,107 @@ class PeerPool(ExchangePool):
             The pool of the gateways that may still have a host, or None. Each such pool excludes
             more gateways than the last, so a request visits a gateway at most once.
         """
-        used = exchange.link
-        asked = exchange.asked
-        if len(self._gates) < 2 or asked is None or not isinstance(used, PeerPool):
+        used = exchange.pool
+        target = exchange.target
+        if len(self._gateways) < 2 or target is None or not isinstance(used, PeerPool):
             return None
         now = self.pools.loop.time()
-        before = self._hostless.pop(asked.app_id, {})
-        reported = {url: at for url, at in before.items() if at > now - _AVOID_LARGE_SECONDS}
+        previous = self._hostless.pop(target.app_id, {})
+        reported = {url: reported_at for url, reported_at in previous.items() if reported_at > now - _AVOID_LARGE_SECONDS}
         reported[exchange.track_attempts().peer_url] = now
         if len(self._hostless) >= _MAX_AVOIDED_APPS:
             del self._hostless[next(iter(self._hostless))]
-        self._hostless[asked.app_id] = reported
-        return self._subset(used.excluded | _since(reported, now - _AVOID_SECONDS))
+        self._hostless[target.app_id] = reported
+        return self._subset(used.excluded | _reported_since(reported, now - _AVOID_SECONDS))
 
     def _subset(self, excluded: frozenset[str]) -> "PeerPool | None":
         """Return the pool without these gateways, or None if no working gateway would be left."""
-        if not excluded or all(one.failing or one.gateway.url in excluded for one in self._gates):
+        if not excluded or all(candidate.failing or candidate.gateway.url in excluded for candidate in self._gateways):
             return None
         subset = self._subsets.get(excluded)
         if subset is not None:
-            return None if subset.doubts_all() else subset
+            return None if subset.all_suspect() else subset
         if len(self._subsets) >= _MAX_SUBSETS:
             unused = [key for key, pool in self._subsets.items() if not pool.outstanding]
             if not unused:
                 return None
             self._subsets.pop(unused[0]).retire()
-        subset = PeerPool(self._links, self._cluster, self._ring, excluded)
+        subset = PeerPool(self._peer_pools, self._cluster, self._keyring, excluded)
         self._subsets[excluded] = subset
         return subset
 
     # ---- choosing a gateway and a connection ----
 
-    def take(self, exchange: Exchange) -> UpstreamStream | None:
-        if len(self._gates) < 2:
-            return super().take(exchange)
+    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
+        if len(self._gateways) < 2:
+            return super().acquire(exchange)
         now = self.pools.loop.time()
-        one, other = self._two()
-        connection = one.take(exchange, now) or other.take(exchange, now)
+        first, second = self._pick_two()
+        connection = first.take(exchange, now) or second.take(exchange, now)
         if connection is None:
-            self.await_one(exchange)
+            self.enqueue(exchange)
         return connection
 
-    def _two(self) -> tuple[GatewayEndpoint, GatewayEndpoint]:
+    def _pick_two(self) -> tuple[GatewayEndpoint, GatewayEndpoint]:
         """Pick two gateways to try, preferring working ones, with the less loaded first."""
-        gates = self._gates
-        sound = [gate for gate in gates if not gate.failing]
-        if len(sound) == 1:
-            return sound[0], random.choice([gate for gate in gates if gate.failing])
-        one, other = random.sample(sound or gates, 2)
-        return (one, other) if one.load <= other.load else (other, one)
+        gateways = self._gateways
+        working = [gate for gate in gateways if not gate.failing]
+        if len(working) == 1:
+            return working[0], random.choice([gate for gate in gateways if gate.failing])
+        first, second = random.sample(working or gateways, 2)
+        return (first, second) if first.load <= second.load else (second, first)
 
-    def has_another(self, since: float) -> bool:
-        return any(not gate.failing and gate.heard > since for gate in self._gates)
+    def has_other_endpoint(self, since: float) -> bool:
+        return any(not gate.failing and gate.last_response > since for gate in self._gateways)
 
     def unanswered(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection, now: float
     ) -> float:
-        others = [gate for gate in self._gates if gate is not endpoint and not gate.failing]
+        others = [gate for gate in self._gateways if gate is not endpoint and not gate.failing]
         if others:
             # Check another gateway now, so that no time is lost if the whole cluster is down.
-            random.choice(others).ask(now)
-        return endpoint.ask(now)
+            random.choice(others).check_liveness(now)
+        return endpoint.check_liveness(now)
 
     # ---- opening ----
 
-    def wants_one(self) -> bool:
-        return super().wants_one() and bool(self._choices())
+    def needs_connection(self) -> bool:
+        return super().needs_connection() and bool(self._choices())
 
-    def open_one(self) -> None:
+    def open_connection(self) -> None:
         self.open_at(min(self._choices(), key=lambda gate: (gate.load, random.random())))
 
     def _choices(self) -> list[GatewayEndpoint]:
         """Return the gateways that can be dialed now, preferring to wait for a working one."""
-        gates = [gate for gate in self._gates if not gate.failing] or self._gates
-        return [gate for gate in gates if gate.is_wanted() and not self._is_crowded(gate)]
+        gateways = [gate for gate in self._gateways if not gate.failing] or self._gateways
+        return [gate for gate in gateways if gate.needs_connection() and not self._is_window_full(gate)]
 
-    def _is_crowded(self, gate: GatewayEndpoint) -> bool:
+    def _is_window_full(self, gate: GatewayEndpoint) -> bool:
         return gate.dialing >= gate.window.size and not self._cluster.plain
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
         """Open a peer connection, which is always verified. `prove` marks a health check."""
         gate = cast("GatewayEndpoint", endpoint)
-        opening = PeerOpening(self._cluster, gate.gateway, self._ring, self.pools.loop)
-        tls = None if self._cluster.plain else self._links.tls
-        began, heard = time.monotonic(), gate.heard
+        handshake = PeerHandshake(self._cluster, gate.gateway, self._keyring, self.pools.loop)
+        tls = None if self._cluster.plain else self._peer_pools.tls
+        started, last_response = time.monotonic(), gate.last_response
         try:
-            return await self.pools.dialer.dial_gateway(gate.gateway, tls, opening, opening)
+            return await self.pools.dialer.dial_gateway(gate.gateway, tls, handshake, handshake)
         except ConnectFailed as failed:
-            if gate.heard > heard:
+            if gate.last_response > last_response:
                 busy = failed.dropped or failed.silent
             else:
                 # A single request gains nothing by a smaller window, and its failover would wait.
                 busy = failed.dropped and len(self.waiting) > 1
             if prove or tls is None or gate.failing or not busy:
                 raise
-            if not gate.window.back_off(began, time.monotonic()):
+            if not gate.window.back_off(started, time.monotonic()):
                 raise
             self.count_failure(failed.verdict)
             raise ConnectFailed(_BUSY) from None
 
     def answered(self) -> None:
-        self.pools.handler.peer_heard(self.cluster_id)
+        self.pools.handler.peer_responded(self.cluster_id)
 
     def opened(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
@@ -412,8 +412,8 @@ class PeerPool(ExchangePool):
 
     def _is_listed(self, connection: UpstreamConnection) -> bool:
         """Return whether the key of a connection is still in the directory."""
-        opening = connection.marking
-        return not isinstance(opening, PeerOpening) or opening.key in self._ring.offers(
+        handshake = connection.signer
+        return not isinstance(handshake, PeerHandshake) or handshake.key in self._keyring.offers(
             self.cluster_id
         )
 
@@ -425,43 +425,43 @@ class PeerPool(ExchangePool):
                 "Gateway %s of cluster %s is reachable again", gate.gateway.url, self.cluster_id
             )
         self.pools.handler.counters.peer_connections_opened += 1
-        opening, keep = connection.marking, self.pools.idle
-        if isinstance(opening, PeerOpening):
-            keep = min(keep, opening.kept)
-        endpoint.adopt(connection, keep)
+        handshake, idle_timeout = connection.signer, self.pools.idle
+        if isinstance(handshake, PeerHandshake):
+            idle_timeout = min(idle_timeout, handshake.idle_timeout)
+        endpoint.adopt(connection, idle_timeout)
         gate.window.succeed(wanted=bool(self.waiting))
         # Dial twice: to replace this handshake, and because the window has grown by one.
         self.dial()
         self.dial()
 
-    def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
-        super().tell(endpoint, verdict)
-        if self.doubts_all() and len(self.waiting) > sum(gate.dialing for gate in self._gates):
+    def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
+        super().handle_failure(endpoint, verdict)
+        if self.all_suspect() and len(self.waiting) > sum(gate.dialing for gate in self._gateways):
             # Otherwise, requests without their own handshake would wait through one failure after
             # another.
-            self.turn_away(ANSWER_FOR[verdict.reason], moving=refused_as_elsewhere(verdict))
+            self.fail_waiting(REASON_FOR_PROOF[verdict.reason], moving=refused_as_wrong_address(verdict))
 
     def count_failure(self, verdict: Verdict) -> None:
         self.pools.handler.counters.peer_connection_failures[verdict.reason] += 1
 
     # ---- gateways that fail ----
 
-    def doubt(self, endpoint: PoolEndpoint, why: str) -> None:
+    def mark_suspect(self, endpoint: PoolEndpoint, error: str) -> None:
         gate = cast("GatewayEndpoint", endpoint)
         if not gate.failing:
             _log.warning(
                 "Cannot connect to gateway %s of cluster %s: %s",
                 gate.gateway.url,
                 self.cluster_id,
-                why,
+                error,
             )
-        gate.failing = why
+        gate.failing = error
         if not gate.probed:
             gate.probed = True
             self.pools.loop.call_later(_PROBE_SECONDS, self._probe, gate)
 
-    def doubts_all(self) -> bool:
-        return all(gate.failing for gate in self._gates)
+    def all_suspect(self) -> bool:
+        return all(gate.failing for gate in self._gateways)
 
     def _probe(self, gate: GatewayEndpoint) -> None:
         """Check a failed gateway periodically, until it recovers or leaves the directory."""
@@ -472,9 +472,9 @@ class PeerPool(ExchangePool):
         if not gate.dialing and not gate.probing and self.pools.make_room():
             gate.probing = True
             self.pools.dialing += 1
-            self.pools.spawn(self._look(gate))
+            self.pools.spawn(self._run_probe(gate))
 
-    async def _look(self, gate: GatewayEndpoint) -> None:
+    async def _run_probe(self, gate: GatewayEndpoint) -> None:
         connection, verdict = (
             None,
             Verdict(Proof.UNREACHABLE, "the connection attempt was cancelled"),
@@ -487,16 +487,16 @@ class PeerPool(ExchangePool):
             gate.probing = False
             self.pools.dialing -= 1
             self.opened(gate, connection, verdict)
-            self.pools.freed()
+            self.pools.assign_free_slots()
 
-    async def examine(self, *, whole: bool) -> dict[str, str]:
+    async def check_gateways(self, *, all_gateways: bool) -> dict[str, str]:
         """Connect to one gateway, or to all, and return the errors by gateway URL.
 
         This does not affect how requests are routed.
         """
-        gates = self._gates if whole or not self._gates else [random.choice(self._gates)]
+        gateways = self._gateways if all_gateways or not self._gateways else [random.choice(self._gateways)]
         failed: dict[str, str] = {}
-        for gate in gates:
+        for gate in gateways:
             try:
                 connection = await self.connect(gate, prove=True)
             except ConnectFailed as error:
@@ -508,40 +508,40 @@ class PeerPool(ExchangePool):
 
     # ---- directory changes ----
 
-    def follow(self, cluster: Cluster, ring: Keyring) -> None:
+    def update(self, cluster: Cluster, keyring: Keyring) -> None:
         """Apply a new list of clusters.
 
         Connections to removed gateways, or with removed keys, finish their requests and get no new
         ones.
         """
         self._cluster = cluster
-        self._ring = ring
-        before = {gate.gateway: gate for gate in self._gates}
-        listed = [one for one in cluster.gateways if one.url not in self.excluded]
-        self._set_gates([before.get(one) or GatewayEndpoint(self, one) for one in listed])
+        self._keyring = keyring
+        previous = {gate.gateway: gate for gate in self._gateways}
+        listed = [candidate for candidate in cluster.gateways if candidate.url not in self.excluded]
+        self._set_gateways([previous.get(candidate) or GatewayEndpoint(self, candidate) for candidate in listed])
         for excluded, subset in list(self._subsets.items()):
-            if all(one.url in excluded for one in listed):
+            if all(candidate.url in excluded for candidate in listed):
                 del self._subsets[excluded]
                 subset.retire()
             else:
-                subset.follow(cluster, ring)
-        for gate in before.values():
-            if gate not in self._gates:
+                subset.update(cluster, keyring)
+        for gate in previous.values():
+            if gate not in self._gateways:
                 self._retire(gate)
-        for gate in self._gates:
-            unlisted = [one for one in gate.connections if not self._is_listed(one)]
+        for gate in self._gateways:
+            unlisted = [candidate for candidate in gate.connections if not self._is_listed(candidate)]
             if unlisted:
-                self._set_apart(gate, unlisted)
+                self._retire_connections(gate, unlisted)
         if self.waiting:
             self.dial()
 
     def retire(self) -> None:
         """Stop accepting requests, because the peer has left the directory."""
-        before = self._gates
-        self._set_gates([])
-        for gate in before:
+        previous = self._gateways
+        self._set_gateways([])
+        for gate in previous:
             self._retire(gate)
-        self.turn_away(Reason.NO_UPSTREAM)
+        self.fail_waiting(Reason.NO_UPSTREAM)
         for subset in list(self._subsets.values()):
             subset.retire()
 
@@ -550,21 +550,21 @@ class PeerPool(ExchangePool):
         gate.close_idle()
         self._retired.append(gate)
 
-    def _set_apart(self, gate: GatewayEndpoint, connections: list[UpstreamConnection]) -> None:
+    def _retire_connections(self, gate: GatewayEndpoint, connections: list[UpstreamConnection]) -> None:
         """Let these connections finish their requests, and then close them."""
-        apart = GatewayEndpoint(self, gate.gateway)
+        retiring = GatewayEndpoint(self, gate.gateway)
         for connection in connections:
             gate.connections.discard(connection)
-            gate.shares.take_back(connection)
-            apart.connections.add(connection)
-            connection.owner = apart
+            gate.shares.release(connection)
+            retiring.connections.add(connection)
+            connection.owner = retiring
             if connection in gate.idle:
                 gate.idle.remove(connection)
-                apart.idle.append(connection)
-        self._retire(apart)
+                retiring.idle.append(connection)
+        self._retire(retiring)
 
     def is_open(self) -> bool:
-        return super().is_open() or any(one.connections for one in self._retired)
+        return super().is_open() or any(candidate.connections for candidate in self._retired)
 
     def lost(self) -> None:
         self._retired = [gate for gate in self._retired if gate.connections]
@@ -572,64 +572,64 @@ class PeerPool(ExchangePool):
 
     def cut(self) -> None:
         """Abort all connections and their requests."""
-        for gate in (*self._gates, *self._retired):
+        for gate in (*self._gateways, *self._retired):
             for connection in list(gate.connections):
-                connection.cut()
+                connection.abort_all()
         for subset in list(self._subsets.values()):
             subset.cut()
 
 
-def _since(reported: dict[str, float], start: float) -> frozenset[str]:
+def _reported_since(reported: dict[str, float], start: float) -> frozenset[str]:
     """Return the URLs whose time is after `start`."""
-    return frozenset(url for url, at in reported.items() if at > start)
+    return frozenset(url for url, reported_at in reported.items() if reported_at > start)
 
 
-class PeerLinks:
+class PeerPools:
     """The connections of this process to all peers."""
 
     def __init__(self, pools: Pools) -> None:
         self.pools = pools
-        self._links: dict[str, PeerPool] = {}
+        self._pools_by_cluster: dict[str, PeerPool] = {}
         self._peers: Mapping[str, Cluster] = {}
-        self._ring: Keyring | None = None
+        self._keyring: Keyring | None = None
         self._tls: ssl.SSLContext | None = None
 
     @property
     def tls(self) -> ssl.SSLContext:
         """The TLS context for peer gateways that do not use plain HTTP."""
         if self._tls is None:
-            self._tls = pinned_tls.sending()
+            self._tls = pinned_tls.pinned_client_context()
         return self._tls
 
-    def link(self, cluster_id: str) -> PeerPool | None:
+    def get(self, cluster_id: str) -> PeerPool | None:
         """Return the pool for a peer.
 
         Return None if the peer has left the directory, or if the two clusters share no key.
         """
-        link = self._links.get(cluster_id)
-        if link is None:
-            cluster, ring = self._peers.get(cluster_id), self._ring
-            if cluster is not None and ring is not None and ring.offers(cluster_id):
-                link = self._links[cluster_id] = PeerPool(self, cluster, ring, frozenset())
-        return link
+        get = self._pools_by_cluster.get(cluster_id)
+        if get is None:
+            cluster, keyring = self._peers.get(cluster_id), self._keyring
+            if cluster is not None and keyring is not None and keyring.offers(cluster_id):
+                get = self._pools_by_cluster[cluster_id] = PeerPool(self, cluster, keyring, frozenset())
+        return get
 
-    def follow(self, view: ClusterView, ring: Keyring) -> None:
+    def update(self, view: ClusterView, keyring: Keyring) -> None:
         """Apply a new list of clusters and its keys."""
         self._peers = view.peers
-        self._ring = ring
-        for cluster_id, link in list(self._links.items()):
+        self._keyring = keyring
+        for cluster_id, pool in list(self._pools_by_cluster.items()):
             cluster = view.peers.get(cluster_id)
-            if cluster is None or not ring.offers(cluster_id):
-                del self._links[cluster_id]
-                link.retire()
+            if cluster is None or not keyring.offers(cluster_id):
+                del self._pools_by_cluster[cluster_id]
+                pool.retire()
             else:
-                link.follow(cluster, ring)
+                pool.update(cluster, keyring)
 
     def close(self) -> None:
         """Close all connections."""
-        links = self._links
-        self._links = {}
+        peer_pools = self._pools_by_cluster
+        self._pools_by_cluster = {}
         self._peers = {}
-        for link in links.values():
-            link.retire()
-            link.cut()
+        for pool in peer_pools.values():
+            pool.retire()
+            pool.cut()

@@ -14,7 +14,7 @@ from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream
-from smartgw.transport.timeouts import NEVER, Deadlines
+from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.dialer import UNIX, ConnectFailed, Dialer
 from smartgw.transport.upstream.fair_queue import FairQueue, Shares
 from smartgw.transport.upstream.http1_client import (
@@ -22,25 +22,25 @@ from smartgw.transport.upstream.http1_client import (
     ConnectionOwner,
     UpstreamConnection,
 )
-from smartgw.transport.upstream.liveness import BURST, RATE, Liveness
+from smartgw.transport.upstream.liveness import CHECK_BURST, CHECK_RATE, LivenessCheck
 from smartgw_hosts.http.heads import Bounds
-from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_elsewhere
+from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_wrong_address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.registry.token_bucket import TokenBucket
-from smartgw_hosts.tasks import end
-from smartgw_hosts.tunnel.windows import Windows
+from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tunnel.windows import WindowBudget
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
 
 # Seconds for which a verification checks that the host keeps the connection open (contract 2.3).
-_KEEPALIVE_WATCH = 0.05
+_KEEPALIVE_CHECK_SECONDS = 0.05
 _SUSPECT_SECONDS = 10.0
-_LATELY = 1.5
+_RECENT_FACTOR = 1.5
 _PAUSE_SECONDS = 0.2
-_MOVE_AGAIN_SECONDS = 1.0
+_MOVE_RETRY_SECONDS = 1.0
 
-ANSWER_FOR = {
+REASON_FOR_PROOF = {
     Proof.REFUSED: Reason.UPSTREAM_UNVERIFIED,
     Proof.TIMEOUT: Reason.CONNECT_TIMEOUT,
     Proof.UNREACHABLE: Reason.UPSTREAM_REFUSED,
@@ -61,7 +61,7 @@ def probe_after(settings: "Settings") -> float:
     return min(settings.upstream.probe_after, settings.timeouts.response_headers / 4)
 
 
-class Resting(Protocol):
+class HasIdleConnections(Protocol):
     """A pool that may have idle connections."""
 
     def close_oldest(self) -> bool:
@@ -86,7 +86,7 @@ class PoolEndpoint(ConnectionOwner):
         "_liveness",
         "connections",
         "dialing",
-        "heard",
+        "last_response",
         "idle",
         "long_lived",
         "pool",
@@ -100,22 +100,22 @@ class PoolEndpoint(ConnectionOwner):
         self.idle: list[UpstreamConnection] = []
         self.long_lived: set[UpstreamConnection] = set()
         self.dialing = 0
-        self.heard = 0.0
+        self.last_response = 0.0
         self.retired = False
         self.shares: Shares[UpstreamConnection] = Shares()
-        self._liveness: Liveness | None = None
+        self._liveness: LivenessCheck | None = None
 
     def take(self, exchange: Exchange, now: float) -> UpstreamConnection | None:
         """Return an idle connection for this exchange, or None."""
         idle = self.idle
         crowded = 2 * (self.pooled - len(idle)) >= self.pool.limit
-        if crowded and not self.shares.may_have_one(exchange.tenant, exchange.app_id, self.free):
+        if crowded and not self.shares.has_room_for_app(exchange.tenant, exchange.app_id, self.free):
             return None
         while idle:
             connection = idle.pop()
             if connection.alive(exchange.request.method, now):
                 if crowded:
-                    self.shares.lend(connection, exchange.tenant, exchange.app_id)
+                    self.shares.assign(connection, exchange.tenant, exchange.app_id)
                 return connection
         return None
 
@@ -142,22 +142,22 @@ class PoolEndpoint(ConnectionOwner):
         """Return whether another connection may be opened."""
         return not self.retired and self.pooled + self.dialing < self.pool.limit
 
-    def is_wanted(self) -> bool:
+    def needs_connection(self) -> bool:
         """Return whether a request is waiting and another connection may be opened for it."""
         return self.has_room() and self.next_waiting() is not None
 
-    def adopt(self, connection: UpstreamConnection, keep: float) -> None:
+    def adopt(self, connection: UpstreamConnection, idle_timeout: float) -> None:
         """Add a new verified connection, which may stay idle for `idle_timeout` seconds."""
         connection.owner = self
-        connection.keep = keep
+        connection.idle_timeout = idle_timeout
         self.connections.add(connection)
-        self.pool.pools.deadlines.add(connection)
+        self.pool.pools.checker.add(connection)
         self.release(connection)
 
     def release(self, connection: UpstreamConnection) -> None:
-        self.heard = connection.idle_since
+        self.last_response = connection.idle_since
         if self.shares.apps:
-            self.shares.take_back(connection)
+            self.shares.release(connection)
         if self.retired:
             connection.close()
             return
@@ -166,38 +166,38 @@ class PoolEndpoint(ConnectionOwner):
                 connection.close()  # another connection has taken its slot
                 return
             self.long_lived.discard(connection)
-        connection.deadline = connection.idle_since + connection.keep
+        connection.deadline = connection.idle_since + connection.idle_timeout
         pool = self.pool
         if not self.idle:
-            pool.pools.resting[self] = None
+            pool.pools.with_idle[self] = None
         self.idle.append(connection)
         if pool.waiting and (exchange := self.next_waiting()) is not None:
             pool.serve(exchange, self.take(exchange, pool.pools.loop.time()))
-        elif pool.pools.wanting:
-            pool.pools.freed()
+        elif pool.pools.blocked_pools:
+            pool.pools.assign_free_slots()
 
     def became_long_lived(self, connection: UpstreamConnection) -> None:
         pool = self.pool
         if not pool.exempts_streams or connection not in self.connections:
             return
         self.long_lived.add(connection)
-        self.shares.take_back(connection)
+        self.shares.release(connection)
         if pool.waiting and (exchange := self.next_waiting()) is not None:
             pool.serve(exchange, self.take(exchange, pool.pools.loop.time()))
 
     def lost(self, connection: UpstreamConnection) -> None:
-        self.shares.take_back(connection)
+        self.shares.release(connection)
         self.long_lived.discard(connection)
         self.connections.discard(connection)
         if connection in self.idle:
             self.idle.remove(connection)
         self.pool.lost()
 
-    def broke(self, connection: UpstreamConnection) -> None:
+    def failed_first_exchange(self, connection: UpstreamConnection) -> None:
         # A peer gateway closes the connection when its app's response breaks off, so an error after
         # the response head is not held against that gateway.
         if connection.head is None or self.pool.host_id:
-            self.pool.doubt(self, "it closed a connection right after the handshake")
+            self.pool.mark_suspect(self, "it closed a connection right after the handshake")
 
     def count_relay(self, change: int) -> None:
         self.pool.outstanding += change
@@ -205,13 +205,13 @@ class PoolEndpoint(ConnectionOwner):
     def unanswered(self, connection: UpstreamConnection, now: float) -> float:
         return self.pool.unanswered(self, connection, now)
 
-    def ask(self, now: float) -> float:
+    def check_liveness(self, now: float) -> float:
         """Health-check the endpoint unless it responded recently. Return the next check time."""
         if self._liveness is None:
-            self._liveness = Liveness(self, self.pool.pools)
+            self._liveness = LivenessCheck(self, self.pool.pools)
         return self._liveness.overdue(now)
 
-    async def answers(self) -> bool:
+    async def is_reachable(self) -> bool:
         """Return whether a new connection gets any response. The connection stays in the pool."""
         try:
             connection = await self.pool.connect(self, prove=True)
@@ -224,21 +224,21 @@ class PoolEndpoint(ConnectionOwner):
             connection.close()
         return True
 
-    def fell_silent(self) -> bool:
+    def on_unresponsive(self) -> bool:
         """Retry the waiting requests elsewhere where that is safe. Return whether any remain."""
-        self.pool.doubt(self, "it has stopped responding")
+        self.pool.mark_suspect(self, "it has stopped responding")
         # Idle connections lead to the same unresponsive server, so force a new verification.
         self.pool.close_idle(self)
-        if self.pool.doubts_all():
-            self.pool.turn_away(Reason.CONNECT_TIMEOUT)
-        return self.pool.pools.desert(self.pool.streams(self))
+        if self.pool.all_suspect():
+            self.pool.fail_waiting(Reason.CONNECT_TIMEOUT)
+        return self.pool.pools.retry_elsewhere(self.pool.streams(self))
 
     def close_idle(self) -> None:
         """Close all idle connections."""
         for connection in self.idle:
             connection.close()
         self.idle.clear()
-        self.pool.pools.resting.pop(self, None)
+        self.pool.pools.with_idle.pop(self, None)
 
     def close_oldest(self) -> bool:
         """Close the connection that has been idle longest. Return False if there is none."""
@@ -293,11 +293,11 @@ class ExchangePool(ConnectionPool):
         """Add a new verified connection."""
 
     @abstractmethod
-    def doubt(self, endpoint: PoolEndpoint, why: str) -> None:
+    def mark_suspect(self, endpoint: PoolEndpoint, error: str) -> None:
         """Mark an endpoint as suspect after an error or a timeout, so that others are preferred."""
 
     @abstractmethod
-    def doubts_all(self) -> bool:
+    def all_suspect(self) -> bool:
         """Return whether all endpoints are suspect."""
 
     @abstractmethod
@@ -327,13 +327,13 @@ class ExchangePool(ConnectionPool):
 
     # ---- assigning connections ----
 
-    def take(self, exchange: Exchange) -> UpstreamStream | None:
+    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
         connection = self.endpoints[0].take(exchange, self.pools.loop.time())
         if connection is None:
-            self.await_one(exchange)
+            self.enqueue(exchange)
         return connection
 
-    def await_one(self, exchange: Exchange) -> None:
+    def enqueue(self, exchange: Exchange) -> None:
         """Queue an exchange until a connection is free and its app is next in the fair queue."""
         self.waiting.add(exchange)
         self.dial()
@@ -346,7 +346,7 @@ class ExchangePool(ConnectionPool):
             return None
         if self.paused:
             return CapacityLimit.LOCAL_SOCKETS
-        if self in self.pools.wanting:
+        if self in self.pools.blocked_pools:
             return CapacityLimit.OPEN_FILES
         if not self.is_full():
             return None
@@ -359,7 +359,7 @@ class ExchangePool(ConnectionPool):
         dialing = 0
         pooled = 0
         for endpoint in self.endpoints:
-            if endpoint.is_wanted():
+            if endpoint.needs_connection():
                 return False
             dialing += endpoint.dialing
             pooled += endpoint.pooled
@@ -374,7 +374,7 @@ class ExchangePool(ConnectionPool):
             self.dial()
         else:
             self.waiting.take(exchange)
-            self.pools.handler.carry(exchange, connection)
+            self.pools.handler.stream_ready(exchange, connection)
 
     def withdraw(self, exchange: Exchange) -> None:
         if self.waiting:
@@ -384,7 +384,7 @@ class ExchangePool(ConnectionPool):
         self.outstanding -= 1
         self.withdraw(exchange)
 
-    def turn_away(self, reason: Reason, *, moving: bool = False) -> None:
+    def fail_waiting(self, reason: Reason, *, moving: bool = False) -> None:
         """Fail all waiting requests. Nothing was sent, so they can be retried elsewhere."""
         waiting, self.waiting = self.waiting, FairQueue()
         for exchange in waiting:
@@ -392,35 +392,35 @@ class ExchangePool(ConnectionPool):
 
     def _reject_waiting(self, limit: CapacityLimit) -> None:
         for exchange in self.waiting:
-            exchange.reached = limit
-        self.turn_away(Reason.OVERLOADED)
+            exchange.exceeded_limit = limit
+        self.fail_waiting(Reason.OVERLOADED)
 
     # ---- opening ----
 
     def is_open(self) -> bool:
         """Return whether an open or opening connection could later serve a waiting request."""
-        return any(one.connections or one.dialing for one in self.endpoints)
+        return any(endpoint.connections or endpoint.dialing for endpoint in self.endpoints)
 
     def dial(self) -> None:
         """Open another connection if a request needs one."""
-        if not self.wants_one():
+        if not self.needs_connection():
             return
         if self.pools.make_room():
-            self.open_one()
+            self.open_connection()
         elif self.is_open():
-            self.pools.wanting[self] = None
+            self.pools.blocked_pools[self] = None
         else:
             self._reject_waiting(CapacityLimit.OPEN_FILES)
 
-    def wants_one(self) -> bool:
+    def needs_connection(self) -> bool:
         """Return whether a waiting request needs a new connection, and the limits allow one."""
-        wanted, room = len(self.waiting), False
-        for one in self.endpoints:
-            wanted -= one.dialing
-            room = room or one.is_wanted()
-        return wanted > 0 and room and not self.paused
+        unserved, has_capacity = len(self.waiting), False
+        for endpoint in self.endpoints:
+            unserved -= endpoint.dialing
+            has_capacity = has_capacity or endpoint.needs_connection()
+        return unserved > 0 and has_capacity and not self.paused
 
-    def open_one(self) -> None:
+    def open_connection(self) -> None:
         """Open another connection. The caller has checked that it is needed and allowed."""
         self.open_at(self.endpoints[0])
 
@@ -446,8 +446,8 @@ class ExchangePool(ConnectionPool):
             endpoint.dialing -= 1
             self.pools.dialing -= 1
             if self.opened(endpoint, connection, verdict):
-                self.tell(endpoint, verdict)
-            self.pools.freed()
+                self.handle_failure(endpoint, verdict)
+            self.pools.assign_free_slots()
 
     def opened(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
@@ -461,18 +461,18 @@ class ExchangePool(ConnectionPool):
                 self._reject_waiting(CapacityLimit.LOCAL_SOCKETS)
         else:
             self.count_failure(verdict)
-            self.doubt(endpoint, f"{verdict.reason.value} ({verdict.detail})")
+            self.mark_suspect(endpoint, f"{verdict.reason.value} ({verdict.detail})")
             return True
         return False
 
-    def tell(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
+    def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
         """After a connection failure, try another endpoint, or fail the request if none is left."""
         exchange = endpoint.next_waiting()
         failures = 0 if exchange is None else self.waiting.count_failure(exchange)
-        if exchange is not None and failures >= len(self.endpoints) and self.doubts_all():
+        if exchange is not None and failures >= len(self.endpoints) and self.all_suspect():
             self.waiting.take(exchange)
-            moving = refused_as_elsewhere(verdict)
-            reason = ANSWER_FOR[verdict.reason]
+            moving = refused_as_wrong_address(verdict)
+            reason = REASON_FOR_PROOF[verdict.reason]
             self.pools.handler.attempt_failed(exchange, reason, moving=moving)
         if self.waiting:
             self.dial()
@@ -495,7 +495,7 @@ class HostPool(ExchangePool):
         "_endpoint",
         "address",
         "entries",
-        "fault",
+        "last_error",
         "host_header",
         "http2",
         "key",
@@ -512,7 +512,7 @@ class HostPool(ExchangePool):
         self.http2 = host.http2
         self.url = host.url
         self.host_header = None if host.urls is None else host.urls.host_header
-        self.fault = ""
+        self.last_error = ""
         self.entries: list[HostEntry] = []
         self.suspect = False
         self._endpoint = PoolEndpoint(self)
@@ -522,7 +522,7 @@ class HostPool(ExchangePool):
     def limit(self) -> int:
         if self.key is None:
             # Connections to the gateway's own API use two file descriptors in this process.
-            return min(self.pools.limit, descriptors.auxiliary())
+            return min(self.pools.limit, descriptors.auxiliary_file_limit())
         return self.pools.limit
 
     @property
@@ -535,9 +535,9 @@ class HostPool(ExchangePool):
         return self._endpoint.retired
 
     @property
-    def heard(self) -> float:
+    def last_response(self) -> float:
         """Monotonic time of the host's last response."""
-        return self._endpoint.heard
+        return self._endpoint.last_response
 
     @property
     def in_use(self) -> bool:
@@ -576,11 +576,11 @@ class HostPool(ExchangePool):
             return NEVER
         if connection.exchange is not None:
             self.pools.handler.unanswered(connection.exchange, now)
-        return endpoint.ask(now)
+        return endpoint.check_liveness(now)
 
-    def ask(self, now: float) -> float:
+    def check_liveness(self, now: float) -> float:
         """Health-check the host unless it responded recently. Return the next check time."""
-        return self._endpoint.ask(now)
+        return self._endpoint.check_liveness(now)
 
     def opened(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
@@ -592,26 +592,26 @@ class HostPool(ExchangePool):
     def count_failure(self, verdict: Verdict) -> None:
         self.pools.handler.counters.upstream_connection_failures += 1
 
-    def doubt(self, endpoint: PoolEndpoint, why: str) -> None:
-        if self.avoid():
+    def mark_suspect(self, endpoint: PoolEndpoint, error: str) -> None:
+        if self.deprioritize():
             self.pools.on_suspect(self.host_id)
 
-    def avoid(self) -> bool:
+    def deprioritize(self) -> bool:
         """Deprioritize the host for a while. Return False if it is already deprioritized."""
         if self.suspect:
             return False
         self.suspect = True
-        self.pools.loop.call_later(_SUSPECT_SECONDS, self._absolve)
+        self.pools.loop.call_later(_SUSPECT_SECONDS, self._clear_suspect)
         return True
 
-    def is_out(self) -> bool:
+    def is_ejected(self) -> bool:
         """Return whether the pool is ejected. Unhealthy hosts leave the routing table instead."""
         return False
 
-    def doubts_all(self) -> bool:
+    def all_suspect(self) -> bool:
         return True
 
-    def _absolve(self) -> None:
+    def _clear_suspect(self) -> None:
         # If the host is still failing, the next attempt marks it as suspect again.
         self.suspect = False
 
@@ -625,26 +625,26 @@ class HostPool(ExchangePool):
             self._endpoint.retired = False
             self.failures.clear()
 
-    def retire(self, cut: bool) -> None:
+    def retire(self, abort: bool) -> None:
         """Close idle connections, because the host gets no more requests.
 
         With `abort`, also abort the connections that are in use.
         """
         self._endpoint.retired = True
         self.close_idle(self._endpoint)
-        self.turn_away(Reason.NO_UPSTREAM)
-        if cut:
+        self.fail_waiting(Reason.NO_UPSTREAM)
+        if abort:
             for connection in list(self._endpoint.connections):
-                connection.cut()
+                connection.abort_all()
         self.pools.forget_if_unused(self)
 
-    def restrict(self, may_carry: Callable[[str], bool]) -> None:
+    def restrict(self, may_serve: Callable[[str], bool]) -> None:
         """Abort the requests of apps that the host may no longer serve."""
-        for app_id in [app_id for app_id in self.failures if not may_carry(app_id)]:
+        for app_id in [app_id for app_id in self.failures if not may_serve(app_id)]:
             del self.failures[app_id]
         streams = self.streams(self._endpoint)
-        carried = {stream.app_id for stream in streams} | {one.app_id for one in self.waiting}
-        revoked = {app_id for app_id in carried if app_id is not None and not may_carry(app_id)}
+        served = {stream.app_id for stream in streams} | {queued.app_id for queued in self.waiting}
+        revoked = {app_id for app_id in served if app_id is not None and not may_serve(app_id)}
         if not revoked:
             return
         # Remove waiting requests first, so that none takes the slot of an aborted connection.
@@ -655,7 +655,7 @@ class HostPool(ExchangePool):
             self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
         for stream in streams:
             if stream.app_id in revoked:
-                stream.cut()
+                stream.abort_all()
 
 
 class Pools:
@@ -665,33 +665,33 @@ class Pools:
         self,
         settings: "Settings",
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        checker: DeadlineChecker,
         bounds: Bounds,
         on_suspect: Callable[[str], None],
         *,
         make_pool: Callable[["Pools", HostEntry], HostPool] = HostPool,
-        link_url: Callable[[HostEntry], HostPool] | None = None,
+        url_pool: Callable[[HostEntry], HostPool] | None = None,
     ) -> None:
         """`make_pool` creates the pool for a host, and `url_pool` returns the pool for a URL."""
-        self.dialer = Dialer(settings, loop, deadlines, bounds, self.freed)
+        self.dialer = Dialer(settings, loop, checker, bounds, self.assign_free_slots)
         self.loop = loop
-        self.deadlines = deadlines
+        self.checker = checker
         self.on_suspect = on_suspect
-        self.most = 0
+        self.max_connections = 0
         """The maximum total number of open connections to hosts and peers."""
         self.dialing = 0
         self.tunnels_due = 0.0
         """Loop time until which requests wait for a host's first tunnel after a handover."""
-        self.windows = Windows()
+        self.windows = WindowBudget()
         """Limits the growth of flow control windows for hosts that speak HTTP/2."""
-        self.questions = TokenBucket(RATE, BURST)
-        self.wanting: dict[ExchangePool, None] = {}
+        self.check_budget = TokenBucket(CHECK_RATE, CHECK_BURST)
+        self.blocked_pools: dict[ExchangePool, None] = {}
         """The pools that are waiting for capacity to open a connection, longest waiting first."""
         self._make_pool = make_pool
-        self._link_url = link_url
-        self.resting: dict[Resting, None] = {}
+        self._url_pool = url_pool
+        self.with_idle: dict[HasIdleConnections, None] = {}
         """The pools with idle connections. Entries may be stale."""
-        self._links: dict[HostEntry, HostPool] = {}
+        self._by_entry: dict[HostEntry, HostPool] = {}
         self._by_host: dict[str, list[HostPool]] = {}
         self._moving: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -711,129 +711,129 @@ class Pools:
         self.idle = settings.upstream.idle_timeout
         self.limit = settings.upstream.max_connections_per_host
         self._prove_connections = settings.upstream.verify == "connection"
-        self.probe_after = self.deadlines.answer = probe_after(settings)
+        self.probe_after = self.checker.probe_after = probe_after(settings)
         self.silence = settings.upstream.challenge_timeout
         self.url_check_interval = settings.upstream.url_check_interval
         self.url_ejection_time = settings.upstream.url_ejection_time
         self.connect_seconds = settings.upstream.connect_timeout + self.silence
         self.dialer.configure(settings)
-        _, most = connection_limits(descriptors.allowed(), settings.limits.connections)
-        self.allow(most)
+        _, max_connections = connection_limits(descriptors.open_file_limit(), settings.limits.connections)
+        self.set_max_connections(max_connections)
 
-    def link(self, host: HostEntry) -> HostPool:
+    def pool_for(self, host: HostEntry) -> HostPool:
         """Return the pool of a host. It is created on first use."""
-        link = self._links.get(host)
-        if link is None:
+        pool_for = self._by_entry.get(host)
+        if pool_for is None:
             if host.url is not None:
-                assert self._link_url is not None, "rules with URLs require a URL pool factory"
-                return self._link_url(host)
-            links = self._by_host.setdefault(host.host_id, [])
-            link = next((one for one in links if one.serves(host)), None)
-            if link is None:
-                link = self._make_pool(self, host)
-                links.append(link)
-            self._links[host] = link
-            link.entries.append(host)
-        return link
+                assert self._url_pool is not None, "rules with URLs require a URL pool factory"
+                return self._url_pool(host)
+            host_pools = self._by_host.setdefault(host.host_id, [])
+            pool_for = next((candidate for candidate in host_pools if candidate.serves(host)), None)
+            if pool_for is None:
+                pool_for = self._make_pool(self, host)
+                host_pools.append(pool_for)
+            self._by_entry[host] = pool_for
+            pool_for.entries.append(host)
+        return pool_for
 
     def make_room(self) -> bool:
         """Return whether another connection may be opened, closing an idle one if necessary."""
-        if self.handler.counters.upstream_connections + self.dialing < self.most:
+        if self.handler.counters.upstream_connections + self.dialing < self.max_connections:
             return True
-        while self.resting:
-            endpoint = next(iter(self.resting))
+        while self.with_idle:
+            endpoint = next(iter(self.with_idle))
             if endpoint.close_oldest():
                 return True
-            del self.resting[endpoint]
+            del self.with_idle[endpoint]
         return False
 
-    def allow(self, most: int) -> None:
+    def set_max_connections(self, max_connections: int) -> None:
         """Set the maximum number of connections."""
-        self.most = most
-        self.freed()
+        self.max_connections = max_connections
+        self.assign_free_slots()
 
-    def freed(self) -> None:
+    def assign_free_slots(self) -> None:
         """Give a free connection slot to the pool that has waited longest.
 
         An idle connection is closed to free a slot if necessary. A pool that needs several slots
         goes to the back of the queue.
         """
-        wanting = self.wanting
-        while wanting:
-            link = next(iter(wanting))
-            wants = link.wants_one()
-            if wants and not self.make_room():
+        blocked_pools = self.blocked_pools
+        while blocked_pools:
+            pool = next(iter(blocked_pools))
+            needed = pool.needs_connection()
+            if needed and not self.make_room():
                 return
-            del wanting[link]
-            if wants:
-                link.open_one()
-                if link.wants_one():
-                    wanting[link] = None
+            del blocked_pools[pool]
+            if needed:
+                pool.open_connection()
+                if pool.needs_connection():
+                    blocked_pools[pool] = None
 
-    def pause(self, link: ExchangePool) -> None:
+    def pause(self, pool: ExchangePool) -> None:
         """Briefly stop opening connections for a pool, because this machine is out of ports.
 
         Waiting requests can still use connections that become free.
         """
-        if not link.paused:
-            link.paused = True
-            self.loop.call_later(_PAUSE_SECONDS, self._resume, link)
+        if not pool.paused:
+            pool.paused = True
+            self.loop.call_later(_PAUSE_SECONDS, self._resume, pool)
 
-    def _resume(self, link: ExchangePool) -> None:
-        link.paused = False
-        self.wanting[link] = None
-        self.freed()
+    def _resume(self, pool: ExchangePool) -> None:
+        pool.paused = False
+        self.blocked_pools[pool] = None
+        self.assign_free_slots()
 
-    def follow(self, host_id: str, current: HostEntry | None, cut: bool) -> None:
+    def update_host(self, host_id: str, current: HostEntry | None, abort: bool) -> None:
         """Apply a change to a host. `current` is None if the host gets no more requests.
 
         Pools that no longer match the host are retired.
         """
-        for link in list(self._by_host.get(host_id, ())):
-            for entry in link.entries:
-                self._links.pop(entry, None)
-            link.entries.clear()
-            if current is not None and link.serves(current):
-                link.weight = current.weight
-                link.revive()
-                self._links[current] = link
-                link.entries.append(current)
+        for pool in list(self._by_host.get(host_id, ())):
+            for entry in pool.entries:
+                self._by_entry.pop(entry, None)
+            pool.entries.clear()
+            if current is not None and pool.serves(current):
+                pool.weight = current.weight
+                pool.revive()
+                self._by_entry[current] = pool
+                pool.entries.append(current)
             else:
-                link.retire(cut)
+                pool.retire(abort)
 
-    def restrict(self, host_id: str, may_carry: Callable[[str], bool]) -> None:
-        """Abort the requests of a host for apps that `may_carry` does not allow."""
-        for link in list(self._by_host.get(host_id, ())):
-            link.restrict(may_carry)
+    def restrict(self, host_id: str, may_serve: Callable[[str], bool]) -> None:
+        """Abort the requests of a host for apps that `may_serve` does not allow."""
+        for pool in list(self._by_host.get(host_id, ())):
+            pool.restrict(may_serve)
 
-    def forget_if_unused(self, link: HostPool) -> None:
+    def forget_if_unused(self, pool: HostPool) -> None:
         """Remove a retired pool that is no longer in use."""
-        if link.retired and not link.in_use:
+        if pool.retired and not pool.in_use:
             # The host may have opened a tunnel in the meantime.
-            for entry in link.entries:
-                self._links.pop(entry, None)
-            links = self._by_host.get(link.host_id, [])
-            if link in links:
-                links.remove(link)
-            if not links:
-                self._by_host.pop(link.host_id, None)
+            for entry in pool.entries:
+                self._by_entry.pop(entry, None)
+            host_pools = self._by_host.get(pool.host_id, [])
+            if pool in host_pools:
+                host_pools.remove(pool)
+            if not host_pools:
+                self._by_host.pop(pool.host_id, None)
 
-    def lately(self, now: float) -> float:
+    def recent_cutoff(self, now: float) -> float:
         """Return the time after which a host must have responded to be tried as a fallback.
 
         The fallback and the unresponsive host were health-checked at the same time.
         """
-        return now - _LATELY * self.silence
+        return now - _RECENT_FACTOR * self.silence
 
-    def desert(self, streams: list[UpstreamStream]) -> bool:
+    def retry_elsewhere(self, streams: list[UpstreamStream]) -> bool:
         """Retry the requests of unresponsive connections elsewhere. Return whether any remain."""
-        left = False
+        remaining = False
         for stream in streams:
             exchange = stream.unanswered
             if exchange is not None:
-                self.handler.run(exchange, self.handler.fell_silent)
-                left = left or stream.unanswered is not None
-        return left
+                self.handler.run(exchange, self.handler.host_unresponsive)
+                remaining = remaining or stream.unanswered is not None
+        return remaining
 
     def move_reads(self, host_id: str) -> None:
         """Retry elsewhere the reads that are waiting at a host whose app is frozen (contract 3.7).
@@ -846,12 +846,12 @@ class Pools:
             self._move_reads(host_id)
 
     def _move_reads(self, host_id: str) -> None:
-        left = False
-        for link in list(self._by_host.get(host_id, ())):
-            if link.retired and self.desert(link.streams(link.endpoints[0])):
-                left = True
-        if left:
-            self.loop.call_later(_MOVE_AGAIN_SECONDS, self._move_reads, host_id)
+        remaining = False
+        for pool in list(self._by_host.get(host_id, ())):
+            if pool.retired and self.retry_elsewhere(pool.streams(pool.endpoints[0])):
+                remaining = True
+        if remaining:
+            self.loop.call_later(_MOVE_RETRY_SECONDS, self._move_reads, host_id)
         else:
             self._moving.discard(host_id)
 
@@ -863,9 +863,9 @@ class Pools:
 
     async def close(self) -> None:
         """Close all connections, and cancel all attempts."""
-        await end(*self._tasks)
+        await cancel_and_wait(*self._tasks)
         for host_id in list(self._by_host):
-            self.follow(host_id, None, cut=True)
+            self.update_host(host_id, None, abort=True)
 
     # ---- opening ----
 
@@ -875,21 +875,21 @@ class Pools:
             connection = await self.dialer.dial(host_id, address, key, True)
         except ConnectFailed as failed:
             return failed.verdict
-        kept = False
+        adopted = False
         try:
             if self._prove_connections:
-                await asyncio.sleep(_KEEPALIVE_WATCH)
+                await asyncio.sleep(_KEEPALIVE_CHECK_SECONDS)
                 if not connection.alive(b"POST", 0.0):
                     return Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
-            links = self._by_host.get(host_id, ())
-            for link in links:
+            host_pools = self._by_host.get(host_id, ())
+            for pool in host_pools:
                 # Keep the verified connection, so that the next request need not open one.
-                if link.address == address and link.key == key and link.adopt_if_room(connection):
-                    kept = True
+                if pool.address == address and pool.key == key and pool.adopt_if_room(connection):
+                    adopted = True
                     break
             return Verdict(Proof.OK)
         finally:
-            if not kept:
+            if not adopted:
                 connection.close()
 
     async def open(

@@ -6,7 +6,7 @@ import logging
 import ssl
 
 from smartgw.transport.sockets import unread
-from smartgw.transport.tls import TlsLayer, at_once
+from smartgw.transport.tls import TlsLayer, batch_size
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
@@ -20,7 +20,7 @@ class TlsClient(TlsLayer):
         outcome: resolves to the handshake's error, or to None on success.
     """
 
-    __slots__ = ("_fd", "_next", "_renegotiated", "outcome")
+    __slots__ = ("_fd", "_pending_protocol", "_renegotiated", "outcome")
 
     def __init__(
         self,
@@ -28,19 +28,19 @@ class TlsClient(TlsLayer):
         flush_queue: FlushQueue,
         context: ssl.SSLContext,
         server_name: str,
-        above: asyncio.Protocol,
+        app_protocol: asyncio.Protocol,
     ) -> None:
         super().__init__(loop, flush_queue)
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server_name)
         self._fd = -1
         self._renegotiated = False
-        self._next: asyncio.Protocol | None = above
+        self._pending_protocol: asyncio.Protocol | None = app_protocol
         self.outcome: asyncio.Future[Exception | None] = loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._fd = transport.get_extra_info("socket").fileno()
-        self._shake_hands(b"")
+        self._handshake(b"")
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.outcome.done():
@@ -50,13 +50,13 @@ class TlsClient(TlsLayer):
                     errno.ECONNRESET, "the connection was closed during the TLS handshake"
                 )
             )
-        self._next = None
+        self._pending_protocol = None
         tls = self._tls
         if self._renegotiated and tls is not None and tls.version() is None:
             text = "renegotiated TLS and then closed the connection; configure it to use TLS 1.3"
             _warn(logging.WARNING, "renegotiation", f"{tls.server_hostname} {text}")
         try:
-            if exc is not None and self._above is not None:
+            if exc is not None and self._app_protocol is not None:
                 # An early response may still be in the socket after a failed write (RFC 9112 9.5).
                 self._decrypt(bytes(self._unread or b"") + unread(self._fd))
         finally:
@@ -68,21 +68,21 @@ class TlsClient(TlsLayer):
             self._renegotiated = self._tls.version() is None
         self._flush()
 
-    def _shake_hands(self, data: bytes) -> None:
-        above = self._next
-        if above is None or self.outcome.done():
+    def _handshake(self, data: bytes) -> None:
+        app_protocol = self._pending_protocol
+        if app_protocol is None or self.outcome.done():
             return  # the handshake has failed or was cancelled
         # Data after the handshake in this read is subject to the same limits as later data.
-        size = at_once(data)
+        size = batch_size(data)
         for start in range(0, len(data) or 1, size):
             self._incoming.write(data[start : start + size])
-            if self._is_through():
-                self._next = None
-                self._begin(above, data[start + size :])
+            if self._continue_handshake():
+                self._pending_protocol = None
+                self._begin(app_protocol, data[start + size :])
             if self.outcome.done():
                 return
 
-    def _is_through(self) -> bool:
+    def _continue_handshake(self) -> bool:
         """Continue the handshake. Return whether it has succeeded."""
         assert self._tls is not None
         try:

@@ -9,7 +9,7 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.routing.snapshot import HostEntry
-from smartgw.routing.tunnels import PING_SECONDS, RETURN_SECONDS, AdmittedTunnel
+from smartgw.routing.tunnels import PING_SECONDS, RECONNECT_SECONDS, AdmittedTunnel
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http1_client import UpstreamConnection
@@ -17,35 +17,35 @@ from smartgw.transport.upstream.http2_client import (
     ClientOwner,
     ClientStream,
     Http2Client,
-    Opened,
+    VerifiedConnection,
 )
 from smartgw.transport.upstream.pool import HostPool, PoolEndpoint, Pools
 from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
 from smartgw_hosts.tunnel.windows import (
-    FIRST_WINDOW,
+    INITIAL_WINDOW_BYTES,
     MAX_STREAMS,
     GrowingWindow,
-    Windows,
+    WindowBudget,
 )
 
-_MAX_MISSED: Final = 3
+_MAX_MISSED_PINGS: Final = 3
 """Consecutive unanswered PINGs after which a tunnel is closed. PINGs are counted instead of
 seconds, because a stalled process could not have received the replies.
 """
-_PATIENCE: Final = 10.0
+_HANDSHAKE_TIMEOUT: Final = 10.0
 """Seconds to wait for the host's SETTINGS and its response to the list of replicas."""
-_RESETS_SECONDS: Final = 0.1
+_RESET_RETRY_SECONDS: Final = 0.1
 """Seconds between attempts to send deferred stream resets."""
-_PLACES: Final = b"/.well-known/smartgw/places"
+_REPLICAS_PATH: Final = b"/.well-known/smartgw/places"
 
 
-class TunnelHolder(ClientOwner, Protocol):
+class TunnelOwner(ClientOwner, Protocol):
     """Receives the events of a tunnel. Implemented by the pool of its host."""
 
     def joined(self, tunnel: "TunnelClient") -> None:
         """Start using a tunnel that has become ready for requests."""
 
-    def fell_silent(self, tunnel: "TunnelClient") -> None:
+    def on_unresponsive(self, tunnel: "TunnelClient") -> None:
         """Handle a host that does not answer a PING while requests are waiting."""
 
 
@@ -60,17 +60,17 @@ class TunnelClient(Http2Client):
 
     __slots__ = (
         "_any_resets",
-        "_asked_at",
-        "_due",
+        "_check_started",
+        "_next_ping",
         "_holder",
-        "_late",
+        "_deferred_resets",
         "_max_requests",
         "_missed",
         "_pinged",
-        "_places",
-        "_telling",
+        "_replicas",
+        "_sending_replicas",
         "_tunnel_owner",
-        "_untold",
+        "_replicas_pending",
         "boot",
         "end",
         "round_trip",
@@ -78,12 +78,12 @@ class TunnelClient(Http2Client):
 
     def __init__(
         self,
-        opened: Opened,
-        owner: TunnelHolder,
+        connection: VerifiedConnection,
+        owner: TunnelOwner,
         admitted: AdmittedTunnel,
-        windows: Windows,
-        places: bytes,
-        most: int,
+        windows: WindowBudget,
+        replicas: bytes,
+        max_requests: int,
     ) -> None:
         """Start HTTP/2 on an admitted tunnel.
 
@@ -95,25 +95,25 @@ class TunnelClient(Http2Client):
         self.end = TunnelEnd.LOST
         self.round_trip = 0.0
         self._any_resets = admitted.resets == 0
-        self._asked_at = 0.0
-        self._due = 0.0
+        self._check_started = 0.0
+        self._next_ping = 0.0
         self._holder = admitted.holder
-        self._late: dict[SessionStream, int] = {}
-        self._max_requests = most
+        self._deferred_resets: dict[SessionStream, int] = {}
+        self._max_requests = max_requests
         self._missed = 0
         self._pinged = 0.0
-        self._places = places
-        self._telling = False
+        self._replicas = replicas
+        self._sending_replicas = False
         self._tunnel_owner = owner
-        self._untold = True
+        self._replicas_pending = True
         super().__init__(
-            opened,
+            connection,
             owner,
             windows,
             b"http",
-            _PATIENCE,
+            _HANDSHAKE_TIMEOUT,
             MAX_STREAMS,
-            FIRST_WINDOW,
+            INITIAL_WINDOW_BYTES,
             any_resets=self._any_resets,
         )
         self.reports = True
@@ -123,14 +123,14 @@ class TunnelClient(Http2Client):
         return super().new_window(self._holder)
 
     @property
-    def takes_requests(self) -> bool:
+    def accepts_requests(self) -> bool:
         """Whether the tunnel accepts requests, now or once it has a free stream."""
-        return self.ready and not (self._leaving or self._closing)
+        return self.ready and not (self._draining or self._closing)
 
     @property
     def has_stream(self) -> bool:
         """Whether the tunnel can take another request now."""
-        return self.takes_requests and not self.is_busy and len(self.streams) < self._most
+        return self.accepts_requests and not self.is_busy and len(self.streams) < self._max_streams
 
     @property
     def is_busy(self) -> bool:
@@ -139,32 +139,32 @@ class TunnelClient(Http2Client):
 
     # ---- replicas ----
 
-    def agreed(self) -> None:
-        self._tell()
+    def mark_ready(self) -> None:
+        self._send_pending_replicas()
 
-    def tell(self, places: bytes) -> None:
+    def send_replicas(self, replicas: bytes) -> None:
         """Send the current list of replicas to the host."""
-        self._places = places
-        self._untold = True
+        self._replicas = replicas
+        self._replicas_pending = True
         if self.ready:
-            self._tell()
+            self._send_pending_replicas()
 
-    def _tell(self) -> None:
+    def _send_pending_replicas(self) -> None:
         # Send one list at a time. Of several pending changes, only the last matters.
-        if self._untold and not self._telling and self._h2.can_send_request:
-            self._untold = False
-            self._telling = True
-            PlacesStream(self, self._h2).tell(self._places)
+        if self._replicas_pending and not self._sending_replicas and self._h2.can_send_request:
+            self._replicas_pending = False
+            self._sending_replicas = True
+            ReplicasStream(self, self._h2).send_replicas(self._replicas)
             if not self.ready:
-                self.deadline = self.loop.time() + _PATIENCE
+                self.deadline = self.loop.time() + _HANDSHAKE_TIMEOUT
 
-    def told(self) -> None:
+    def replicas_acknowledged(self) -> None:
         """Continue after the host has responded to the list of replicas, with any status."""
-        self._telling = False
+        self._sending_replicas = False
         if not self.ready:
-            super().agreed()
+            super().mark_ready()
             self._tunnel_owner.joined(self)
-        self._tell()
+        self._send_pending_replicas()
 
     # ---- liveness (13.7) ----
 
@@ -173,36 +173,36 @@ class TunnelClient(Http2Client):
         super().data_received(data)
 
     def expire(self, now: float) -> None:
-        if self._closing or not self.ready or self._missed >= _MAX_MISSED:
+        if self._closing or not self.ready or self._missed >= _MAX_MISSED_PINGS:
             self.transport.abort()
             return
-        if now >= self._due:
+        if now >= self._next_ping:
             self._missed += 1
-            self._due = now + PING_SECONDS
+            self._next_ping = now + PING_SECONDS
             self._ping(now)
-        self._look_after(now)
-        self.deadline = min(self.deadline, self._due)
-        self.deadlines.hasten(self)
+        self._check_slow_streams(now)
+        self.deadline = min(self.deadline, self._next_ping)
+        self.checker.schedule_if_near(self)
 
     def _ping(self, now: float) -> None:
         self._pinged = now
         self._h2.ping()
         self.flush_soon()
 
-    def ponged(self) -> None:
+    def on_ping_ack(self) -> None:
         self.round_trip = self.loop.time() - self._pinged
 
-    def ask(self, now: float, patience: float) -> None:
+    def check_liveness(self, now: float, timeout: float) -> None:
         """Ping a host that keeps requests waiting. Any data within `timeout` seconds counts."""
-        if not self._asked_at and self.ready and not self._closing:
-            self._asked_at = now
+        if not self._check_started and self.ready and not self._closing:
+            self._check_started = now
             self._ping(now)
-            self.loop.call_later(patience, self._judge)
+            self.loop.call_later(timeout, self._finish_check)
 
-    def _judge(self) -> None:
-        asked_at, self._asked_at = self._asked_at, 0.0
-        if self.heard < asked_at and not self._closing:
-            self._tunnel_owner.fell_silent(self)
+    def _finish_check(self) -> None:
+        check_started, self._check_started = self._check_started, 0.0
+        if self.last_received < check_started and not self._closing:
+            self._tunnel_owner.on_unresponsive(self)
 
     # ---- closing ----
 
@@ -211,7 +211,7 @@ class TunnelClient(Http2Client):
         self.end = end
         self.leave()
 
-    def cut(self, end: TunnelEnd) -> None:
+    def abort(self, end: TunnelEnd) -> None:
         """Abort the tunnel and all requests on it."""
         if self.end is TunnelEnd.LOST:
             self.end = end
@@ -226,32 +226,32 @@ class TunnelClient(Http2Client):
         super()._end()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self.end is TunnelEnd.LOST and self._leaving:
+        if self.end is TunnelEnd.LOST and self._draining:
             self.end = TunnelEnd.DRAINED
-        self._late.clear()
+        self._deferred_resets.clear()
         super().connection_lost(exc)
 
     # ---- requests that clients cancel (13.10) ----
 
     def cancel(self, stream: SessionStream, error: int = CANCEL) -> None:
         """Reset a stream. Resets are rate-limited, because some hosts disconnect after too many."""
-        if not self.has(stream):
+        if not self.is_stream_open(stream):
             return
-        if self._any_resets or (not self._late and not self._resets.take(self.loop.time())):
+        if self._any_resets or (not self._deferred_resets and not self._resets.take(self.loop.time())):
             self._reset(stream.number, error)
             return
-        if not self._late:
-            self.loop.call_later(_RESETS_SECONDS, self._cancel_late)
-        self._late[stream] = error
+        if not self._deferred_resets:
+            self.loop.call_later(_RESET_RETRY_SECONDS, self._send_deferred_resets)
+        self._deferred_resets[stream] = error
 
-    def _cancel_late(self) -> None:
+    def _send_deferred_resets(self) -> None:
         """Send the deferred resets that the rate limit now allows."""
-        late, self._late = self._late, {}
-        for stream, error in late.items():
+        deferred, self._deferred_resets = self._deferred_resets, {}
+        for stream, error in deferred.items():
             self.cancel(stream, error)
 
 
-class PlacesStream(ClientStream):
+class ReplicasStream(ClientStream):
     """The request that sends a host the list of all gateway replicas (contract 13.6)."""
 
     __slots__ = ("_tunnel",)
@@ -268,26 +268,26 @@ class PlacesStream(ClientStream):
     def unanswered(self) -> Exchange | None:
         return None
 
-    def tell(self, places: bytes) -> None:
+    def send_replicas(self, replicas: bytes) -> None:
         fields = [
             (b":method", b"PUT"),
             (b":scheme", b"http"),
             (b":authority", b"smartgw"),
-            (b":path", _PLACES),
+            (b":path", _REPLICAS_PATH),
             (b"content-type", b"application/json"),
-            (b"content-length", b"%d" % len(places)),
+            (b"content-length", b"%d" % len(replicas)),
         ]
         self.number = self._client.begin(self, fields, False)
-        self._h2.send_data(self.number, places, end_stream=True)
+        self._h2.send_data(self.number, replicas, end_stream=True)
 
     def take_head(self, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
         """Ignore the response head, because any response is accepted."""
 
     def closed(self, error: int) -> None:
-        self._tunnel.told()
+        self._tunnel.replicas_acknowledged()
 
 
-_AWAY = "the host has no tunnel to this worker"
+_NO_TUNNEL = "the host has no tunnel to this worker"
 # Streams are not counted per app, because a tunnel has few apps.
 _NO_SHARES: Shares[UpstreamConnection] = Shares()
 
@@ -298,33 +298,33 @@ class TunnelPool(HostPool):
     While the host has no tunnel it is suspect, and requests that no other host can take wait.
     """
 
-    __slots__ = ("_tunnels", "_until")
+    __slots__ = ("_tunnels", "_reconnect_deadline")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
         self.tunneled = True
         self._tunnels: dict[TunnelClient, None] = {}
-        self._until = 0.0
-        self._await_return(pools.tunnels_due)
+        self._reconnect_deadline = 0.0
+        self._await_reconnect(pools.tunnels_due)
 
     # ---- requests ----
 
-    def take(self, exchange: Exchange) -> UpstreamStream | None:
+    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
         stream = self._stream()
         if stream is not None:
             return stream
-        self._look()
-        if self.fault and self.pools.loop.time() < self._until:
+        self._check_tunnels()
+        if self.last_error and self.pools.loop.time() < self._reconnect_deadline:
             self.waiting.add(exchange)
-        elif self.fault:
+        elif self.last_error:
             self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
         else:
-            exchange.reached = self.reached_limit()
+            exchange.exceeded_limit = self.reached_limit()
             self.pools.handler.attempt_failed(exchange, Reason.SATURATED)
         return None
 
     def reached_limit(self) -> CapacityLimit | None:
-        if self.fault:
+        if self.last_error:
             return None
         busy = any(tunnel.is_busy for tunnel in self._tunnels)
         return CapacityLimit.TUNNEL_STREAMS if busy else CapacityLimit.HOST_STREAMS
@@ -343,21 +343,21 @@ class TunnelPool(HostPool):
             if stream is not None:
                 return stream
 
-    def is_out(self) -> bool:
+    def is_ejected(self) -> bool:
         """Return whether a request would be refused now."""
-        self._look()
-        if self.fault:
-            return self.pools.loop.time() >= self._until
+        self._check_tunnels()
+        if self.last_error:
+            return self.pools.loop.time() >= self._reconnect_deadline
         return not any(tunnel.has_stream for tunnel in self._tunnels)
 
-    def has_room(self) -> None:
+    def stream_available(self) -> None:
         """Assign free streams to the requests that have been waiting for a tunnel."""
         while (exchange := self.waiting.first(_NO_SHARES, 1)) is not None:
             stream = self._stream()
             if stream is None:
                 return
             self.waiting.take(exchange)
-            self.pools.handler.carry(exchange, stream)
+            self.pools.handler.stream_ready(exchange, stream)
 
     def dial(self) -> None:
         """Do nothing, because the host opens the connections."""
@@ -371,78 +371,78 @@ class TunnelPool(HostPool):
     def joined(self, tunnel: TunnelClient) -> None:
         """Start using a new tunnel, and drain the tunnels from the host's earlier processes."""
         self.suspect = False
-        self.fault = ""
+        self.last_error = ""
         for other in list(self._tunnels):
             if other.boot < tunnel.boot:
                 other.finish(TunnelEnd.REPLACED)
-        self.has_room()
+        self.stream_available()
 
-    def forget(self, client: Http2Client) -> None:
+    def remove_client(self, client: Http2Client) -> None:
         """Remove a tunnel that has ended."""
         for tunnel in list(self._tunnels):
             if tunnel is client:
                 del self._tunnels[tunnel]
-        self._look()
+        self._check_tunnels()
         self.pools.forget_if_unused(self)
 
-    def _look(self) -> None:
+    def _check_tunnels(self) -> None:
         """Start waiting for a reconnect if no tunnel accepts requests any more."""
-        if not self.fault and not any(tunnel.takes_requests for tunnel in self._tunnels):
-            self._await_return()
+        if not self.last_error and not any(tunnel.accepts_requests for tunnel in self._tunnels):
+            self._await_reconnect()
 
-    def _await_return(self, at_least_until: float = 0.0) -> None:
+    def _await_reconnect(self, at_least_until: float = 0.0) -> None:
         self.suspect = True
-        self.fault = _AWAY
+        self.last_error = _NO_TUNNEL
         loop = self.pools.loop
-        self._until = max(loop.time() + RETURN_SECONDS, at_least_until)
-        loop.call_at(self._until, self._give_up)
+        self._reconnect_deadline = max(loop.time() + RECONNECT_SECONDS, at_least_until)
+        loop.call_at(self._reconnect_deadline, self._give_up)
 
     def _give_up(self) -> None:
-        if self.fault and self.pools.loop.time() >= self._until:
-            self.turn_away(Reason.NO_UPSTREAM)
+        if self.last_error and self.pools.loop.time() >= self._reconnect_deadline:
+            self.fail_waiting(Reason.NO_UPSTREAM)
 
     @property
     def in_use(self) -> bool:
         return bool(self.outstanding or self._tunnels)
 
-    def retire(self, cut: bool) -> None:
+    def retire(self, abort: bool) -> None:
         """Send the host no more requests. Its tunnels stay open, unless it lost its enrollment."""
         self._endpoint.retired = True
-        self.turn_away(Reason.NO_UPSTREAM)
-        if cut:
+        self.fail_waiting(Reason.NO_UPSTREAM)
+        if abort:
             for tunnel in list(self._tunnels):
-                tunnel.cut(TunnelEnd.REVOKED)
+                tunnel.abort(TunnelEnd.REVOKED)
         self.pools.forget_if_unused(self)
 
     # ---- liveness ----
 
     @property
-    def heard(self) -> float:
-        return max((tunnel.heard for tunnel in self._tunnels), default=0.0)
+    def last_response(self) -> float:
+        return max((tunnel.last_received for tunnel in self._tunnels), default=0.0)
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
         return [stream for tunnel in self._tunnels for stream in tunnel.streams.values()]
 
     def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
         """Health-check a host that is slow to respond, unless it has sent data recently."""
-        due = client.heard + self.pools.probe_after
+        due = client.last_received + self.pools.probe_after
         if now < due:
             return due
         self.pools.handler.unanswered(exchange, now)
-        return self.ask(now)
+        return self.check_liveness(now)
 
-    def ask(self, now: float) -> float:
+    def check_liveness(self, now: float) -> float:
         for tunnel in self._tunnels:
-            tunnel.ask(now, self.pools.silence)
+            tunnel.check_liveness(now, self.pools.silence)
         return now + self.pools.probe_after
 
-    def fell_silent(self, tunnel: TunnelClient) -> None:
+    def on_unresponsive(self, tunnel: TunnelClient) -> None:
         """Retry the requests of an unresponsive tunnel elsewhere, where that is safe."""
-        self.avoid()
-        self.pools.desert(list(tunnel.streams.values()))
+        self.deprioritize()
+        self.pools.retry_elsewhere(list(tunnel.streams.values()))
 
-    def _absolve(self) -> None:
-        self.suspect = bool(self.fault)
+    def _clear_suspect(self) -> None:
+        self.suspect = bool(self.last_error)
 
     def count_relay(self, change: int) -> None:
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from smartgw.routing.rules.document import OtherUrls
+from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.snapshot import entries_of
 from smartgw.transport.upstream.pool import Pools
@@ -23,7 +23,7 @@ MAX_PER_SECOND_PER_TENANT: Final = 25
 
 
 class _Upstream(NamedTuple):
-    urls: OtherUrls
+    urls: UrlUpstream
     networks: Networks | None
 
 
@@ -60,11 +60,11 @@ class UrlChecks:
         self._running: set[UrlPool] = set()
         self._finished = asyncio.Event()
         # The lock is first come, first served, and a tenant waits for it only once: round robin.
-        self._turn = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
         self._next_start = 0.0
 
     def watch(
-        self, watcher: str, tenant: str, networks: Networks | None, upstreams: Iterable[OtherUrls]
+        self, watcher: str, tenant: str, networks: Networks | None, upstreams: Iterable[UrlUpstream]
     ) -> None:
         """Replace the upstreams that are checked for a watcher, such as an app."""
         old_tenant, old = self._watched.pop(watcher, ("", ()))
@@ -98,7 +98,7 @@ class UrlChecks:
             checks.task.cancel()
             del self._tenants[tenant]
 
-    def _gap(self, checks: _TenantChecks) -> float:
+    def _check_interval(self, checks: _TenantChecks) -> float:
         """Return the seconds between two checks that spread a tenant's URLs over the interval."""
         return max(
             self._pools.url_check_interval / max(1, checks.url_count), 1 / MAX_PER_SECOND_PER_TENANT
@@ -106,7 +106,7 @@ class UrlChecks:
 
     async def _cycle(self, tenant: str, checks: _TenantChecks) -> None:
         # Start at a random offset, because a starting gateway loads all tenants at once.
-        await asyncio.sleep(random.random() * self._gap(checks))
+        await asyncio.sleep(random.random() * self._check_interval(checks))
         while True:
             visited: set[str] = set()
             for upstream in list(checks.upstreams):
@@ -114,16 +114,16 @@ class UrlChecks:
                     while checks.running >= MAX_RUNNING_PER_TENANT:
                         checks.finished.clear()
                         await checks.finished.wait()
-                    async with self._turn:
+                    async with self._start_lock:
                         await self._wait_for_capacity()
                         if upstream not in checks.upstreams:
                             break
                         if host.address not in visited:
                             visited.add(host.address)
-                            self._start(tenant, checks, self._urls.link(host))
-                    await asyncio.sleep(self._gap(checks))
+                            self._start(tenant, checks, self._urls.pool_for(host))
+                    await asyncio.sleep(self._check_interval(checks))
             if not visited:
-                await asyncio.sleep(self._gap(checks))
+                await asyncio.sleep(self._check_interval(checks))
 
     async def _wait_for_capacity(self) -> None:
         while len(self._running) >= MAX_RUNNING:

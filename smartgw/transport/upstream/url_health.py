@@ -2,48 +2,48 @@
 
 from typing import Final
 
-_FAILURES: Final = 5
+_MAX_FAILURES: Final = 5
 """Consecutive requests without a response after which the URL is ejected for a while."""
-_CHECKS: Final = 2
+_CHECK_THRESHOLD: Final = 2
 """Consecutive health checks with a different result that change the URL's state."""
 
 
 class UrlHealth:
     """The health of one upstream URL. Times are monotonic seconds."""
 
-    __slots__ = ("_back", "_differing", "_failures", "_sound")
+    __slots__ = ("_ejected_until", "_streak", "_failures", "_healthy")
 
     def __init__(self) -> None:
-        self._back = 0.0
+        self._ejected_until = 0.0
         self._failures = 0
-        self._sound = True
-        self._differing = 0
+        self._healthy = True
+        self._streak = 0
 
-    def is_out(self, now: float) -> bool:
+    def is_ejected(self, now: float) -> bool:
         """Return whether the URL is currently excluded from traffic."""
-        return now < self._back or not self._sound
+        return now < self._ejected_until or not self._healthy
 
     def failed(self, now: float, seconds: float) -> bool:
         """Count a request without a response. Return whether that ejects the URL for `seconds`."""
         self._failures += 1
-        if self._failures < _FAILURES:
+        if self._failures < _MAX_FAILURES:
             return False
         self._failures = 0
-        self._back = now + seconds
+        self._ejected_until = now + seconds
         return True
 
     def answered(self) -> None:
         """Reset the failure count, because a response of any status was received."""
         self._failures = 0
 
-    def checked(self, good: bool) -> bool:
+    def checked(self, passed: bool) -> bool:
         """Count the result of a health check. Return whether the URL's state changed."""
-        if good is self._sound:
-            self._differing = 0
+        if passed is self._healthy:
+            self._streak = 0
             return False
-        self._differing += 1
-        if self._differing < _CHECKS:
+        self._streak += 1
+        if self._streak < _CHECK_THRESHOLD:
             return False
-        self._differing = 0
-        self._sound = good
+        self._streak = 0
+        self._healthy = passed
         return True

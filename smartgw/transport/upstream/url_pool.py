@@ -18,7 +18,7 @@ from smartgw.transport.upstream.url_health import UrlHealth
 from smartgw_hosts.protocol.challenge import Verdict
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
-_KEEP_SECONDS: Final = 300.0
+_RETENTION_SECONDS: Final = 300.0
 """Seconds for which an unused pool is retained."""
 _LOG_SECONDS: Final = 60.0
 _CHECK: Final = "GET %s HTTP/1.1\r\nHost: %s\r\n%sConnection: close\r\n\r\n"
@@ -55,8 +55,8 @@ class UrlPool(HostPool):
     def limit(self) -> int:
         return self.pools.limit
 
-    def is_out(self) -> bool:
-        return self.health.is_out(self.pools.loop.time())
+    def is_ejected(self) -> bool:
+        return self.health.is_ejected(self.pools.loop.time())
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
         assert self.url is not None
@@ -65,14 +65,14 @@ class UrlPool(HostPool):
                 self.url, self._pinned, self.networks, self._tenant, ca=self._ca
             )
         except ConnectFailed as failed:
-            self.fault = f"{failed.verdict.reason.value}: {failed.verdict.detail}"
+            self.last_error = f"{failed.verdict.reason.value}: {failed.verdict.detail}"
             raise
-        self.fault = ""
+        self.last_error = ""
         return connection
 
-    def doubt(self, endpoint: PoolEndpoint, why: str) -> None:
-        self.avoid()
-        _log(logging.WARNING, self.host_id, f"cannot connect to {self.host_id}: {why}")
+    def mark_suspect(self, endpoint: PoolEndpoint, error: str) -> None:
+        self.deprioritize()
+        _log(logging.WARNING, self.host_id, f"cannot connect to {self.host_id}: {error}")
 
     def count_failure(self, verdict: Verdict) -> None:
         super().count_failure(verdict)
@@ -96,7 +96,7 @@ class UrlPool(HostPool):
 
     async def check(self) -> None:
         """Run one health check, and record the result."""
-        url, good = self.url, False
+        url, passed = self.url, False
         assert url is not None
         try:
             connection = await self.connect(self._endpoint, prove=False)
@@ -105,12 +105,12 @@ class UrlPool(HostPool):
         else:
             via = "" if self.networks is None else self.pools.dialer.tenant_via.decode() + "\r\n"
             head = _CHECK % (self._path, self.host_header or url.authority, via)
-            good = 200 <= await _status(connection, head.encode(), self.pools.silence) < 400
-        if self.health.checked(good):
+            passed = 200 <= await _status(connection, head.encode(), self.pools.silence) < 400
+        if self.health.checked(passed):
             text = (
-                f"Upstream {self.host_id} is {'passing' if good else 'failing'} its health checks"
+                f"Upstream {self.host_id} is {'passing' if passed else 'failing'} its health checks"
             )
-            _log(logging.INFO if good else logging.WARNING, self.address, text)
+            _log(logging.INFO if passed else logging.WARNING, self.address, text)
 
 
 class UrlPools:
@@ -119,21 +119,21 @@ class UrlPools:
     def __init__(self, pools: Pools) -> None:
         self._pools = pools
         self._by_address: dict[str, UrlPool] = {}
-        self._tidy_at = 0.0
+        self._next_cleanup = 0.0
 
-    def link(self, host: HostEntry) -> UrlPool:
+    def pool_for(self, host: HostEntry) -> UrlPool:
         """Return the pool for a URL, creating it on first use."""
         now = self._pools.loop.time()
         pool = self._by_address.get(host.address)
         if pool is None:
-            if now >= self._tidy_at:
+            if now >= self._next_cleanup:
                 # Clean up only periodically, because a starting gateway may create thousands of
                 # pools.
-                self._tidy_at = now + _KEEP_SECONDS
+                self._next_cleanup = now + _RETENTION_SECONDS
                 # The health of a checked URL must last until its next check.
-                keep = _KEEP_SECONDS + 2 * self._pools.url_check_interval
+                retention = _RETENTION_SECONDS + 2 * self._pools.url_check_interval
                 for address, other in list(self._by_address.items()):
-                    if not other.in_use and now - other.used > keep:
+                    if not other.in_use and now - other.used > retention:
                         del self._by_address[address]
             pool = self._by_address[host.address] = UrlPool(self._pools, host)
         pool.used = now
@@ -142,7 +142,7 @@ class UrlPools:
     def close(self) -> None:
         """Close all connections."""
         for pool in self._by_address.values():
-            pool.retire(cut=True)
+            pool.retire(abort=True)
 
 
 class _StatusReader(asyncio.Protocol):
@@ -155,15 +155,15 @@ class _StatusReader(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._buffer += data
         if len(self._buffer) >= _STATUS_BYTES:
-            self._tell()
+            self._report()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._tell()
+        self._report()
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         if not self._status.done():
-            found = _STATUS.match(self._buffer)
-            self._status.set_result(int(found[1]) if found else 0)
+            match = _STATUS.match(self._buffer)
+            self._status.set_result(int(match[1]) if match else 0)
 
 
 async def _status(connection: UpstreamConnection, head: bytes, seconds: float) -> int:
@@ -178,4 +178,4 @@ async def _status(connection: UpstreamConnection, head: bytes, seconds: float) -
         return 0
     finally:
         transport.abort()
-        connection.dismissed()
+        connection.transport_closed()

@@ -18,10 +18,10 @@ import pytest
 
 from smartgw.commands.main import main
 from smartgw.control.health.heartbeat import GatewayReport
-from smartgw.features.remote.certificate_proof import PROOF_FIELD, CertificateProver
+from smartgw.features.remote.certificate_proof import PROOF_HEADER, CertificateProver
 from smartgw.features.remote.records import token_digest
 from smartgw.state.disk.bundle import BundleScope
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
@@ -47,7 +47,7 @@ def edge(platform: Platform) -> Gateway:
     """A remote gateway whose first source is unreachable."""
     made = platform.apart("edge-1", "acme", "http://127.0.0.1:9", platform.url)
     platform.cluster.start(made)
-    wait_until(lambda: made.ask(SHOP).status == 200 and platform.row("edge-1"))
+    wait_until(lambda: made.request(SHOP).status == 200 and platform.row("edge-1"))
     return made
 
 
@@ -57,11 +57,11 @@ def smartgw(platform: Platform, *words: object) -> int:
 
 def test_it_serves_its_own_tenants_and_acknowledges(platform: Platform, edge: Gateway) -> None:
     """16.9, 16.4: an ACK means the change is applied; other tenants' changes don't wait."""
-    assert reason(edge.ask(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
+    assert reason(edge.request(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
     for state, expected in (("suspended", "app_suspended"), ("active", None)):
         written = platform.done("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": state})
         assert "c1/edge-1" in written["acked"]
-        assert reason(edge.ask(SHOP)) == expected
+        assert reason(edge.request(SHOP)) == expected
     assert "edge-1" not in str(platform.done("PUT", "apps/hidden2?wait=30", {"tenant": "beta"}))
     wait_until(lambda: platform.row("edge-1")["status"] == "acked")
     assert "c1/edge-1" in platform.done("PUT", "plugins?wait=30", {})["acked"]
@@ -122,7 +122,7 @@ def test_only_its_own_token_and_certificate_count(platform: Platform, edge: Gate
     path = "/api/v3/gateways/pinned/bundle"
     assert platform.call("GET", path, None, token, {"Client-Cert": shown}).status == 200
     untrusted = (f"Authorization: Bearer {token}", f"Client-Cert: {shown}")
-    assert platform.gateway.ask(issuing.API, path, "GET", *untrusted).status == 401
+    assert platform.gateway.request(issuing.API, path, "GET", *untrusted).status == 401
     assert platform.call("GET", "apps", token=token).status == 401
 
 
@@ -149,8 +149,8 @@ def test_a_certificate_counts_with_its_key(platform: Platform, tmp_path: Path, k
     forged = f"{good.rpartition('.')[0]}.{foreign.rpartition('.')[2]}"
     untimely = (prover.proof(token_digest(token), now + off) for off in (-3600, 3600))
     for proof in (good, foreign, forged, *untimely, prover.proof("0", now), "e30.e30.", "x"):
-        fields = f"Authorization: Bearer {token}", f"{PROOF_FIELD}: {proof}"
-        answer = platform.gateway.ask(issuing.API, f"{path}/bundle", "GET", *fields)
+        fields = f"Authorization: Bearer {token}", f"{PROOF_HEADER}: {proof}"
+        answer = platform.gateway.request(issuing.API, f"{path}/bundle", "GET", *fields)
         assert answer.status == (200 if proof == good else 401)
 
 
@@ -159,15 +159,15 @@ class Terminator(Server):
 
     def __init__(self, url: str, passed: str) -> None:
         super().__init__()
-        authority = new_authority("sources", "localhost", time.time())
+        authority = new_local_ca("sources", "localhost", time.time())
         chain, key = authority.sign(["localhost"], time.time())
         (self.folder / "ca.pem").write_bytes(authority.root)
         (self.folder / "server.pem").write_bytes(chain + key)
         (shown,) = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
-        if passed == PROOF_FIELD:
+        if passed == PROOF_HEADER:
             shown = shown.replace("Client-Cert", "Unused")
         else:
-            shown = shown.replace("proxy_pass", f'proxy_set_header {PROOF_FIELD} ""; proxy_pass')
+            shown = shown.replace("proxy_pass", f'proxy_set_header {PROOF_HEADER} ""; proxy_pass')
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         (self.folder / "nginx.conf").write_text(
             "daemon off; master_process off; pid pid; events {} http { access_log off;"
@@ -185,7 +185,7 @@ class Terminator(Server):
 
 
 @pytest.mark.needs("nginx")
-@pytest.mark.parametrize("passed", ["Client-Cert", PROOF_FIELD])
+@pytest.mark.parametrize("passed", ["Client-Cert", PROOF_HEADER])
 def test_a_client_certificate_through_nginx(
     platform: Platform, tmp_path: Path, passed: str
 ) -> None:
@@ -203,9 +203,9 @@ def test_a_client_certificate_through_nginx(
         with edge:
             edge.signal(signal.SIGHUP)
             wait_until(
-                lambda: "configuration reloaded" in edge.log() and edge.ask(SHOP).status == 200
+                lambda: "configuration reloaded" in edge.log() and edge.request(SHOP).status == 200
             )
-            assert reason(edge.ask(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
+            assert reason(edge.request(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
     platform.done("DELETE", "remote-gateways/edge-2")
     wait_until(lambda: not platform.row("edge-2"))
 
@@ -239,7 +239,7 @@ def test_a_report_speaks_for_its_own_gateway_only(platform: Platform) -> None:
     report = {"gateway": own, "cluster": "c2", "version": "0", "revision": 1, "mode": "live"}
     report |= {"leaving": False, "problems": [], "reads": {}}
     report["dns"] = {"notifies": ["192.0.2.1:53"], "vault_keys": []}
-    believed = GatewayReport.model_validate(report).as_apart(
+    believed = GatewayReport.model_validate(report).as_remote(
         BundleScope("c1", "liar", ("evil",)), ""
     )
     assert believed.dns is None
@@ -309,7 +309,7 @@ def test_without_sources_and_with_bad_ones(
             re.sub("from = .*", f'from = ["{source.url}"]', edge.config.read_text())
         )
         edge.start()
-        wait_until(lambda: edge.ask("new.example").status == 200)
+        wait_until(lambda: edge.request("new.example").status == 200)
         wait_until(lambda: source.report.get("mode") == "last_good")
         for data, why in (
             (old, "rolled_back"),
@@ -319,13 +319,13 @@ def test_without_sources_and_with_bad_ones(
             assert source.verdict(data) == why
             assert smartgw(platform, "gateways") == 1
             assert re.search(f"edge-1 refuses .*{why}", capsys.readouterr().out)
-            assert edge.ask("new.example").status == 200
+            assert edge.request("new.example").status == 200
         assert source.verdict(good) is None
         edge.terminate()
         assert not platform.row("edge-1")
         shutil.rmtree(edge.folder / "state")
         edge.spawn()
         wait_until(lambda: platform.row("edge-1"))
-        assert reason(edge.ask(SHOP)) == "not_ready"
+        assert reason(edge.request(SHOP)) == "not_ready"
         assert not edge.ready()
         edge.terminate()

@@ -59,7 +59,7 @@ def test_a_write_is_in_force_at_all_gateways_soon(
                     lambda gateway=gateway, status=status: (  # type: ignore[misc]
                         gateway.ask(host.hostname).status == status
                     ),
-                    what=f"{state} at all gateways",
+                    description=f"{state} at all gateways",
                 )
 
 
@@ -72,11 +72,11 @@ def test_a_suspended_or_retired_app_is_refused_and_its_streams_go_on(
     service.put(host.app)
     for state in ("suspended", "retired"):
         service.put(host.app, state=state)
-        wait_until(lambda: gateways[0].ask(host.hostname).status == 503)
-        assert reason(gateways[0].ask(host.hostname)) == f"app_{state}"
+        wait_until(lambda: gateways[0].request(host.hostname).status == 503)
+        assert reason(gateways[0].request(host.hostname)) == f"app_{state}"
     assert service.call("DELETE", f"/api/v3/apps/{host.app}").status == 204
     # The app is announced by a host but not registered, so the default policy applies again.
-    wait_until(lambda: gateways[0].ask(host.hostname).status == 200)
+    wait_until(lambda: gateways[0].request(host.hostname).status == 200)
 
 
 def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[Gateway]) -> None:
@@ -89,7 +89,7 @@ def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[
     service.put("neighbor", hostnames=["other.example.com", "a.shop.example.com"])
     for gateway in gateways:
         wait_until(lambda gateway=gateway: gateway.ask("shop.example.com").status == 200)  # type: ignore[misc]
-        told = [value.decode() for value in gateway.ask("shop.example.com").all("set-cookie")]
+        told = [value.decode() for value in gateway.request("shop.example.com").header_values("set-cookie")]
         assert told == ["c0=1; Domain=example.com", "c1=1; Domain=shop.example.com", "c2=1", "c3=1"]
 
 
@@ -101,10 +101,10 @@ def test_control_routes_on_an_apps_hostname_are_the_apps(
     service = Service(gateway)
     for path in ("/api/v3/apps", "/api/v3/explain?host=x", "/healthz", "/api/v3/openapi.json"):
         field = f"Authorization: Bearer {service.token}"
-        answer = gateway.ask(host.hostname, path, "GET", field)
+        answer = gateway.request(host.hostname, path, "GET", field)
         assert answer.status == 200
         assert path.encode() in host.upstream.requests[-1].head
-    answer = gateway.ask(host.hostname, "/api/v3/apps/x", "DELETE")
+    answer = gateway.request(host.hostname, "/api/v3/apps/x", "DELETE")
     assert answer.status == 200
     assert service.call("GET", "/api/v3/apps/x").status == 404
 
@@ -112,15 +112,15 @@ def test_control_routes_on_an_apps_hostname_are_the_apps(
 def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
     """10.1: the public listener returns the same body, with no internal headers."""
     seen = set()
-    for kind, fields in issuing.forged().items():
+    for kind, fields in issuing.forged_credentials().items():
         lines = [f"Authorization: {field}" for field in fields]
-        answer = gateway.ask(issuing.API, "/api/v3/apps", "GET", *lines)
+        answer = gateway.request(issuing.API, "/api/v3/apps", "GET", *lines)
         assert answer.status == 401, kind
-        assert not answer.all("X-Smartgw-Caller")
+        assert not answer.header_values("X-Smartgw-Caller")
         seen.add(answer.body)
     # The result is the same for any method, even when the request body is never read.
     for method in ("FOO", "get", "PROPFIND"):
-        answer = gateway.ask(issuing.API, "/api/v3/apps", method, body=b"some")
+        answer = gateway.request(issuing.API, "/api/v3/apps", method, body=b"some")
         assert answer.status == 401, method
         seen.add(answer.body)
         assert Service(gateway).call(method, "/api/v3/apps").status == 405
@@ -137,7 +137,7 @@ def test_an_enrollment_lets_a_host_in_and_out(cluster: Cluster, gateways: list[G
     body = {"key": host.identity.public_key.text, "apps": [host.app]}
     assert service.call("PUT", path, body).status == 201
     cluster.wait_healthy(host)
-    assert gateways[0].ask(host.hostname).status == 200
+    assert gateways[0].request(host.hostname).status == 200
     assert service.call("DELETE", path).status == 204
     for gateway in gateways:
         wait_until(lambda gateway=gateway: gateway.ask(host.hostname).status != 200)  # type: ignore[misc]
@@ -237,7 +237,7 @@ def test_control_is_taken_off_the_public_listener_by_a_reload(
         gateway.config.write_text(text.replace("[auth]", f"[auth]\ncontrol_on_hostnames = {flag}"))
         gateway.signal(signal.SIGHUP)
         wait_until(lambda status=status: service.call("GET", "/api/v3/apps").status == status)  # type: ignore[misc]
-        assert gateway.ask(issuing.API, "/api/v3/discovery/hosts").status == 200
+        assert gateway.request(issuing.API, "/api/v3/discovery/hosts").status == 200
         assert gateway.internal("/api/v3/apps")[0] == 200
     gateway.stop()
 
@@ -305,11 +305,11 @@ def test_explain_says_what_a_request_then_gets(
             fields.append(f"Origin: {asked['origin']}")
             if asked.get("method") == "OPTIONS":
                 fields.append("Access-Control-Request-Method: GET")
-        got = gateway.ask(hostname, asked.get("path", "/"), asked.get("method", "GET"), *fields)
+        got = gateway.request(hostname, asked.get("path", "/"), asked.get("method", "GET"), *fields)
         told = (found["status"] or 200, found["reason"])
         assert told == (got.status, reason(got)), (hostname, asked, found)
         if found["cors"] is not None:
-            allowed = got.all("Access-Control-Allow-Origin") == [origin.encode()]
+            allowed = got.header_values("Access-Control-Allow-Origin") == [origin.encode()]
             assert found["cors"]["allowed"] == allowed, (hostname, asked)
         if found["outcome"] == "served":
             assert found["attempts"][0]["cluster"] == cluster.cluster_id

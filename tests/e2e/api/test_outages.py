@@ -8,7 +8,7 @@ from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
 from tests.support.federation import Federation
 from tests.support.gateway import Cluster, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
 
 
@@ -24,15 +24,15 @@ def test_without_the_bus_reads_go_on_and_writes_are_refused(tmp_path: Path) -> N
         nats.kill()
 
         def age() -> int:
-            return int(service.call("GET", f"/api/v3/apps/{host.app}").one("Age"))
+            return int(service.call("GET", f"/api/v3/apps/{host.app}").header("Age"))
 
-        wait_until(lambda: age() > 0, what="reads to report their age")
+        wait_until(lambda: age() > 0, description="reads to report their age")
         answer = service.call("PUT", f"/api/v3/apps/{host.app}", {"limit": 80})
         assert (answer.status, reason(answer)) == (503, "state_unavailable")
-        assert answer.one("Retry-After")
+        assert answer.header("Retry-After")
         assert service.call("DELETE", f"/api/v3/apps/{host.app}").status == 503
         assert json.loads(service.call("GET", f"/api/v3/apps/{host.app}").body)["limit"] == 70
-        assert gateway.ask(host.hostname).status == 200
+        assert gateway.request(host.hostname).status == 200
         assert service.explain(host.hostname)["outcome"] == "served"
         nats.start()
         wait_until(
@@ -56,17 +56,17 @@ def test_explain_knows_who_owns_an_app_and_who_is_asked_next(tmp_path: Path) -> 
             path = f"/api/v3/explain?host={hostname}&method={method}"
             return json.loads(gateway.internal(path)[1])
 
-        def ask(method: str = "GET") -> Answer:
-            return gateway.ask(hostname, method=method)
+        def ask(method: str = "GET") -> RawResponse:
+            return gateway.request(hostname, method=method)
 
         read, write = explain(), explain("POST")
         assert (read["outcome"], read["owner"]) == ("forwarded", "c2")
         assert [each["cluster"] for each in read["attempts"]] == ["c2", "c1", "c3"]
         assert [each["role"] for each in read["attempts"]] == ["owner", "local", "peer"]
         assert [each["cluster"] for each in write["attempts"]] == ["c2"]
-        assert not ask().all("X-Failover-Cluster")
+        assert not ask().header_values("X-Failover-Cluster")
         clusters.gateways["c2"].stop()
-        assert ask().one("X-Failover-Cluster") == "c1"
+        assert ask().header("X-Failover-Cluster") == "c1"
         assert ask("POST").status in (502, 503, 504)
         # The circuit opens for the failing cluster, which changes the order of attempts.
         for _ in range(20):

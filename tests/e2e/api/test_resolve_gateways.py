@@ -15,7 +15,7 @@ from tests.support.api import issuer as issuing
 from tests.support.dns.zones import zone
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import metric
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats, Valkey
 from tests.support.state_stores import put
 
@@ -75,7 +75,7 @@ class Session:
         self.client = address or f"203.0.113.{number}"
         self.token = issuing.token("session", sid=f"session-{number}")
 
-    def ask(self, turn: int = 0, path: str = RESOLVE, body: object = None) -> Answer:
+    def ask(self, turn: int = 0, path: str = RESOLVE, body: object = None) -> RawResponse:
         """Send a query to one of the gateways, chosen round-robin by index."""
         fields = [f"X-Forwarded-For: {self.client}"]
         if self.token:
@@ -85,9 +85,9 @@ class Session:
             fields.append("Content-Type: application/json")
         method = "GET" if body is None else "POST"
         gateway = self.gateways[turn % len(self.gateways)]
-        return gateway.ask(issuing.API, path, method, *fields, body=data)
+        return gateway.request(issuing.API, path, method, *fields, body=data)
 
-    def batch(self, turn: int = 0, count: int = 10) -> Answer:
+    def batch(self, turn: int = 0, count: int = 10) -> RawResponse:
         """Send several queries in one request."""
         queries = [{"name": f"n{number}.apps.z"} for number in range(count)]
         return self.ask(turn, "/api/v3/dns/resolve/batch", {"queries": queries})
@@ -96,11 +96,11 @@ class Session:
         """Return the remaining address, session and daily quotas, ignoring this query's cost."""
         answer = self.ask()
         names = ("", "-Identity", "-Identity-Quota")
-        one, two, three = (int(answer.one(f"X-RateLimit{n}-Remaining")) + 1 for n in names)
+        one, two, three = (int(answer.header(f"X-RateLimit{n}-Remaining")) + 1 for n in names)
         return one, two, three
 
 
-def statuses(answers: Iterator[Answer]) -> Counter[int]:
+def statuses(answers: Iterator[RawResponse]) -> Counter[int]:
     """Count the responses by status code."""
     return Counter(answer.status for answer in answers)
 
@@ -113,11 +113,11 @@ def test_with_fifty_left_exactly_fifty_of_two_hundred(gateways: list[Gateway]) -
     with ThreadPoolExecutor(32) as pool:
         assert statuses(pool.map(session.ask, range(200))) == {200: 50, 429: 150}
     answer = session.ask()
-    assert answer.one("X-RateLimit-Identity-Remaining") == "0"
+    assert answer.header("X-RateLimit-Identity-Remaining") == "0"
     # Rejected queries are not charged.
-    assert answer.one("X-RateLimit-Remaining") == "480"
-    assert answer.one("X-RateLimit-Identity-Quota-Remaining") == "9880"
-    assert 0 < int(answer.one("Retry-After")) <= 60
+    assert answer.header("X-RateLimit-Remaining") == "480"
+    assert answer.header("X-RateLimit-Identity-Quota-Remaining") == "9880"
+    assert 0 < int(answer.header("Retry-After")) <= 60
 
 
 def test_of_the_address_exactly_what_is_left(gateways: list[Gateway]) -> None:
@@ -136,7 +136,7 @@ def test_of_the_address_exactly_what_is_left(gateways: list[Gateway]) -> None:
         assert statuses(pool.map(sessions[5].ask, range(80))) == {200: 40, 429: 40}
     assert stranger.ask().status == 429
     assert stranger.ask(0, "/api/v3/discovery/hosts").status == 429
-    assert sessions[5].ask().one("X-RateLimit-Identity-Remaining") == "80"
+    assert sessions[5].ask().header("X-RateLimit-Identity-Remaining") == "80"
 
 
 def test_a_flood_of_strangers_gets_no_further_than_the_data_path(
@@ -153,7 +153,7 @@ def test_a_flood_of_strangers_gets_no_further_than_the_data_path(
     stranger.token = "x.y.z"
     answer = stranger.ask()
     assert (answer.status, json.loads(answer.body)["error"]["reason"]) == (429, "rate_limited")
-    assert len(answer.all("X-RateLimit-Limit")) == 1
+    assert len(answer.header_values("X-RateLimit-Limit")) == 1
 
 
 def refused_credentials(gateway: Gateway) -> float:
@@ -174,14 +174,14 @@ def test_one_process_counts_in_memory_as_well(gateways: list[Gateway], tmp_path:
     session, stranger = Session([gateway], 1), Session([gateway], 1)
     stranger.token = ""
     assert session.batch().status == 200
-    assert session.ask().one("X-RateLimit-Remaining") == "1"
-    assert stranger.ask(0, "/api/v3/discovery/hosts").one("X-RateLimit-Remaining") == "0"
+    assert session.ask().header("X-RateLimit-Remaining") == "1"
+    assert stranger.ask(0, "/api/v3/discovery/hosts").header("X-RateLimit-Remaining") == "0"
     before = refused_credentials(gateway)
     assert stranger.ask().status == 429
     assert refused_credentials(gateway) == before
     answer = session.ask()
     assert answer.status == 429
-    assert answer.one("X-RateLimit-Identity-Remaining") == "0"
+    assert answer.header("X-RateLimit-Identity-Remaining") == "0"
     assert (
         b"requests from your address in 60 s (12), queries in your session in 60 s (11)"
         in answer.body
@@ -208,11 +208,11 @@ def test_each_query_costs_its_address_one_unit(gateways: list[Gateway], turn: in
     for number in range(3):
         answer = session.ask()
         for name in ("X-RateLimit-Limit", "X-RateLimit-Remaining", "RateLimit", "RateLimit-Policy"):
-            assert len(answer.all(name)) == 1
-        assert answer.one("X-RateLimit-Remaining") == str(599 - number)
-        assert not answer.all("X-Smartgw-Caller")
+            assert len(answer.header_values(name)) == 1
+        assert answer.header("X-RateLimit-Remaining") == str(599 - number)
+        assert not answer.header_values("X-Smartgw-Caller")
     answer = session.ask(path="/api/v3/discovery/hosts")
-    assert answer.one("X-RateLimit-Remaining") == "596"
+    assert answer.header("X-RateLimit-Remaining") == "596"
 
 
 def test_spellings_of_a_path_are_not_free(gateways: list[Gateway]) -> None:
@@ -266,5 +266,5 @@ def test_a_service_asks_from_a_window_of_its_own(gateways: list[Gateway], tmp_pa
     for turn in range(20):
         answer = service.batch(turn)
         assert answer.status == 200
-    assert answer.one("RateLimit-Policy") == '"service";q=6000;w=60'
+    assert answer.header("RateLimit-Policy") == '"service";q=6000;w=60'
     assert session.left()[0] == 600

@@ -14,7 +14,7 @@ from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
 from tests.support.dns.zones import wire
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
 
 ENROLLMENT = {"key": identity_of("spoilt").public_key.text, "apps": ["spoilt"]}
@@ -68,7 +68,7 @@ def service(gateways: list[Gateway]) -> Iterator[Service]:
     service = Service(gateways[0])
     yield service
     for gateway in gateways:
-        wait_until(lambda gateway=gateway: skipped(gateway) == 0, what="all can be read")  # type: ignore[misc]
+        wait_until(lambda gateway=gateway: skipped(gateway) == 0, description="all can be read")  # type: ignore[misc]
 
 
 def skipped(gateway: Gateway) -> int:
@@ -79,15 +79,15 @@ def skipped(gateway: Gateway) -> int:
 
 def spoil(cluster: Cluster, key: str, value: bytes) -> None:
     """Write a value directly to the bucket, bypassing the gateways."""
-    cluster.bus.publish(f"$KV.smartgw.{key}", value)
-    cluster.bus.flush()
+    cluster.publisher.publish(f"$KV.smartgw.{key}", value)
+    cluster.publisher.flush()
 
 
-def put(service: Service, kind: Kind, name: str) -> Answer:
+def put(service: Service, kind: Kind, name: str) -> RawResponse:
     path = kind.path.format(name)
     if isinstance(kind.body, str):
         field = f"Authorization: Bearer {service.token}", "Content-Type: text/dns"
-        return service.gateway.ask(issuing.API, path, "PUT", *field, body=kind.body.encode())
+        return service.gateway.request(issuing.API, path, "PUT", *field, body=kind.body.encode())
     return service.call("PUT", path, kind.body)
 
 
@@ -137,7 +137,7 @@ def test_what_a_later_version_wrote_stays(cluster: Cluster, service: Service, na
         assert (answer.status, reason(answer)) == (409, "newer_version")
         assert "upgrade" in json.loads(answer.body)["error"]["message"]
     spoil(cluster, kind.key(thing), b"{}")
-    wait_until(lambda: put(service, kind, thing).status == 201, what="written over")
+    wait_until(lambda: put(service, kind, thing).status == 201, description="written over")
     assert service.call("DELETE", whole).status in (200, 204)
 
 

@@ -15,7 +15,7 @@ from tests.support.api.services import reason
 from tests.support.api_keys import change_key, make_key, register
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
 from tests.support.programs import run
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
@@ -51,14 +51,14 @@ def closed(cluster: Cluster, gateway: Gateway, *callers: Any, **members: Any) ->
 
 
 def ask(gateway: Gateway, host: Host, *fields: str, target: str = "/", method: str = "GET") -> Any:
-    return gateway.ask(host.hostname, target, method, *fields)
+    return gateway.request(host.hostname, target, method, *fields)
 
 
-def told(answer: Answer) -> tuple[int, str | None]:
+def told(answer: RawResponse) -> tuple[int, str | None]:
     return answer.status, reason(answer)
 
 
-def received(answer: Answer) -> dict[str, str]:
+def received(answer: RawResponse) -> dict[str, str]:
     """The fields that the host got, by their names in lower case."""
     assert answer.status == 200, answer.body
     return {name.lower(): value for name, value in json.loads(answer.body)["headers"]}
@@ -139,11 +139,11 @@ def test_a_browser_shows_its_key_as_a_subprotocol(cluster: Cluster, gateway: Gat
     offered = f"Sec-WebSocket-Protocol: chat, smartgw.{key}\r\n\r\n"
     with gateway.downstream() as client:
         client.send((HANDSHAKE.format(hostname=host.hostname)[:-2] + offered).encode())
-        answer = client.answer()
+        answer = client.read_response()
         assert (answer.status, seen) == (101, ["chat"])
-        assert answer.one("sec-websocket-protocol") == f"smartgw.{key}"
+        assert answer.header("sec-websocket-protocol") == f"smartgw.{key}"
         change_key(gateway, "DELETE", key_id)
-        assert client.rest() == b"\x88\x02\x03\xe9"
+        assert client.read_to_end() == b"\x88\x02\x03\xe9"
 
 
 def test_a_key_that_is_revoked_meanwhile_opens_no_websocket(
@@ -162,11 +162,11 @@ def test_a_key_that_is_revoked_meanwhile_opens_no_websocket(
     field = f"X-Api-Key: {key}"
     with gateway.downstream() as client:
         client.send((HANDSHAKE.format(hostname=host.hostname)[:-2] + field + "\r\n\r\n").encode())
-        wait_until(lambda: host.upstream.requests, what="the request at its host")
+        wait_until(lambda: host.upstream.requests, description="the request at its host")
         change_key(gateway, "DELETE", key_id)
         wait_until(lambda: told(ask(gateway, host, field)) == (401, "credential_revoked"))
         revoked.set()
-        assert told(client.answer()) == (401, "credential_revoked")
+        assert told(client.read_response()) == (401, "credential_revoked")
 
 
 def test_a_token_opens_an_app_by_its_role(cluster: Cluster, gateway: Gateway) -> None:
@@ -183,7 +183,7 @@ def test_a_token_opens_an_app_by_its_role(cluster: Cluster, gateway: Gateway) ->
     service = f"Authorization: Bearer {issuing.token(roles=['invoker'])}"
     assert told(ask(gateway, host, service)) == (401, "unauthorized")
     # And one for apps is nobody's at the API.
-    answer = gateway.ask(issuing.API, "/api/v3/apps", "GET", bearer(roles=["service"]))
+    answer = gateway.request(issuing.API, "/api/v3/apps", "GET", bearer(roles=["service"]))
     assert answer.status == 401
     away = f"Authorization: Bearer {issuing.token('user', iss=AWAY)}"
     assert told(ask(gateway, host, away)) == (503, "issuer_unavailable")
@@ -203,11 +203,11 @@ def test_a_cookie_counts_for_pages_of_the_app(cluster: Cluster, gateway: Gateway
         assert answer.status == status
 
 
-def inside(hostname: str) -> Answer:
+def inside(hostname: str) -> RawResponse:
     """Ask as a caller inside the platform."""
     with Downstream(("127.0.0.1", INSIDE)) as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-        return client.answer()
+        return client.read_response()
 
 
 def test_an_internal_app_is_as_if_it_was_not_there(cluster: Cluster, gateway: Gateway) -> None:
@@ -218,9 +218,9 @@ def test_an_internal_app_is_as_if_it_was_not_there(cluster: Cluster, gateway: Ga
     for method, *fields in (("GET",), ("POST", f"X-Api-Key: {key}"), ("OPTIONS", *preflight)):
         heads = []
         for hostname in (host.hostname, f"made-up.{BASE_DOMAIN}"):
-            answer = gateway.ask(hostname, "/.well-known/smartgw/x", method, *fields)
+            answer = gateway.request(hostname, "/.well-known/smartgw/x", method, *fields)
             assert told(answer) == (404, "unknown_host")
-            varying = answer.one("x-request-id").encode(), answer.one("date").encode()
+            varying = answer.header("x-request-id").encode(), answer.header("date").encode()
             text = answer.head + answer.body
             for one in varying:
                 text = text.replace(one, b"")
@@ -230,7 +230,7 @@ def test_an_internal_app_is_as_if_it_was_not_there(cluster: Cluster, gateway: Ga
     assert inside(host.hostname).status == 200
     assert b"listen.private" in gateway.internal(f"/api/v3/explain?host={host.hostname}")[1]
     register(gateway, host.app)
-    wait_until(lambda: gateway.ask(host.hostname).status == 200, what="public again")
+    wait_until(lambda: gateway.request(host.hostname).status == 200, description="public again")
 
 
 def test_rules_ask_for_consumers(cluster: Cluster, gateway: Gateway) -> None:
@@ -247,7 +247,7 @@ def test_rules_ask_for_consumers(cluster: Cluster, gateway: Gateway) -> None:
     assert status in (200, 201), body
     _, key = make_key(gateway, host.app)
     _, staff = make_key(gateway, host.app, groups=["staff"])
-    wait_until(lambda: ask(gateway, host, target="/known").status == 401, what="rules in force")
+    wait_until(lambda: ask(gateway, host, target="/known").status == 401, description="rules in force")
     assert ask(gateway, host).status == 200
     assert "x-api-key" not in received(ask(gateway, host, f"X-Api-Key: {key}", target="/known"))
     refused = ask(gateway, host, f"X-Api-Key: {key}", target="/staff")
@@ -261,16 +261,16 @@ def test_rules_ask_for_consumers(cluster: Cluster, gateway: Gateway) -> None:
 def test_what_is_closed_never_opens(cluster: Cluster, gateway: Gateway) -> None:
     """14.3: neither by a record that this gateway cannot read, nor by deleting one."""
     host = closed(cluster, gateway, "keys")
-    assert gateway.known(host.host_id)["open_port"] == [host.app]
+    assert gateway.host_record(host.host_id)["open_port"] == [host.app]
     path = f"/api/v3/apps/{host.app}"
     status, body = gateway.internal(path, "DELETE")
     assert (status, json.loads(body)["error"]["reason"]) == (409, "would_expose_app")
     name = f"$KV.smartgw.apps.{host.app.encode().hex()}"
-    cluster.bus.publish(name, b'{"v":99,"callers":["keys"]}')
-    wait_until(lambda: told(ask(gateway, host)) == (503, "not_ready"), what="closed")
-    cluster.bus.publish(name, b"{}")
+    cluster.publisher.publish(name, b'{"v":99,"callers":["keys"]}')
+    wait_until(lambda: told(ask(gateway, host)) == (503, "not_ready"), description="closed")
+    cluster.publisher.publish(name, b"{}")
     register(gateway, host.app)
-    wait_until(lambda: ask(gateway, host).status == 200, what="open")
+    wait_until(lambda: ask(gateway, host).status == 200, description="open")
 
 
 def test_closed_apps_end_when_nobody_knows_who_may_call(tmp_path: Path) -> None:
@@ -286,7 +286,7 @@ def test_closed_apps_end_when_nobody_knows_who_may_call(tmp_path: Path) -> None:
         wait_until(lambda: told(ask(gateway, host, field)) == (503, "access_policy_stale"))
         assert ask(gateway, plain).status == 200
         nats.start()
-        wait_until(lambda: ask(gateway, host, field).status == 200, what="healed")
+        wait_until(lambda: ask(gateway, host, field).status == 200, description="healed")
         cluster.stop()
 
 

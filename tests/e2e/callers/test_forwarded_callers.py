@@ -52,13 +52,13 @@ def test_a_key_is_one_in_all_clusters(three: Federation) -> None:
     hostname = three.hostname(app)
 
     def told(gateway: Gateway) -> tuple[int, str | None]:
-        found = gateway.ask(hostname, "/", "GET", f"X-Api-Key: {key}")
+        found = gateway.request(hostname, "/", "GET", f"X-Api-Key: {key}")
         return found.status, reason(found)
 
     for gateway in three.gateways.values():
         wait_until(lambda gateway=gateway: told(gateway)[0] == 200)  # type: ignore[misc]
-        assert gateway.ask(hostname).status == 401
-        said = gateway.ask(hostname, "/", "GET", f"X-Api-Key: {key}")
+        assert gateway.request(hostname).status == 401
+        said = gateway.request(hostname, "/", "GET", f"X-Api-Key: {key}")
         assert said.body == f'key;id="{key_id}"'.encode()
     forwarded = [
         three.metric(one, 'smartgw_peer_requests_sent_total{kind="affinity"}') for one in IDS
@@ -68,13 +68,13 @@ def test_a_key_is_one_in_all_clusters(three: Federation) -> None:
     clients = [gateway.downstream() for gateway in three.gateways.values()]
     for client in clients:
         client.send((HANDSHAKE.format(hostname=hostname)[:-2] + field).encode())
-        assert client.answer().status == 101
+        assert client.read_response().status == 101
     change_key(three.gateways["c2"], "DELETE", key_id)
     revoked = 401, "credential_revoked"
     for gateway in three.gateways.values():
         wait_until(lambda gateway=gateway: told(gateway) == revoked)  # type: ignore[misc]
     for client in clients:
-        assert client.rest().startswith(b"\x88")
+        assert client.read_to_end().startswith(b"\x88")
         client.close()
 
 
@@ -140,12 +140,12 @@ def test_a_caller_inside_the_platform_is_one_everywhere(three: Federation) -> No
     def status(port: int) -> int:
         with Downstream(("127.0.0.1", port)) as client:
             client.send(request)
-            return client.answer().status
+            return client.read_response().status
 
     for port in INSIDE.values():
         wait_until(lambda port=port: status(port) == 200)  # type: ignore[misc]
     for gateway in three.gateways.values():
-        assert reason(gateway.ask(three.hostname(app))) == "unknown_host"
+        assert reason(gateway.request(three.hostname(app))) == "unknown_host"
     # A gateway that does not know yet that the app is internal lets others in.
     with Forwarder(three.gateways["c2"].public, "c1", "c2").open() as peer:
         for inside, served in ((True, 200), (False, 503)):

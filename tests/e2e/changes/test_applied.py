@@ -13,7 +13,7 @@ import pytest
 
 from smartgw.commands.main import main
 from smartgw.control.health.heartbeat import GatewayReport, subject_of
-from tests.support.config_changes import ROLLBACKS, apply, call, reported, said, saying, sharing
+from tests.support.config_changes import ROLLBACKS, apply, call, gateway_reports, fetch_text, respond_with, gateways_with_shared_state
 from tests.support.gateway import Gateway, wait_until
 from tests.support.paths import REPO
 
@@ -28,7 +28,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def both(folder: Path) -> Iterator[list[Gateway]]:
-    with sharing(folder, {"processes": {"workers": 2}}, {}) as gateways:
+    with gateways_with_shared_state(folder, {"processes": {"workers": 2}}, {}) as gateways:
         yield gateways
 
 
@@ -63,7 +63,7 @@ def test_the_page_works_as_printed(both: list[Gateway], run: Run) -> None:
     assert len(re.findall(rf"acked +live +{generation} ", run(gateways)[1])) == 2
     assert re.search(rf"^{generation} .*\s+change.apply", run(changes)[1], re.MULTILINE)
     assert run(rollback.replace("42", generation))[0] == 0
-    assert said(both[1], "store") == "404"
+    assert fetch_text(both[1], "store") == "404"
     assert run(f"{diff} --exit-code")[0] == 1
 
 
@@ -103,7 +103,7 @@ def test_nothing_cascades(both: list[Gateway]) -> None:
 
 def test_an_app_and_its_rules_go_as_one(both: list[Gateway]) -> None:
     """16.2: a DELETE never produces a generation that has the app without its rules."""
-    apply(both[0], apps={"guarded": {}}, rules={"guarded": saying("no")})
+    apply(both[0], apps={"guarded": {}}, rules={"guarded": respond_with("no")})
     deleted = call(both[1], "DELETE", "/api/v3/apps/guarded?wait=60")
     roll_back(both[0], {"generation": deleted["generation"] - 1}, 404)
     call(both[0], "GET", "/api/v3/apps/guarded/rules", status=404)
@@ -111,11 +111,11 @@ def test_an_app_and_its_rules_go_as_one(both: list[Gateway]) -> None:
 
 def test_an_ack_is_true(both: list[Gateway], run: Run) -> None:
     """16.4: after a write with `wait`, no process serves the old rules (Traefik 9670)."""
-    apply(both[0], apps={"acked": {}}, rules={"acked": saying(0)})
+    apply(both[0], apps={"acked": {}}, rules={"acked": respond_with(0)})
     for number in range(1, 11):
-        written = call(both[number % 2], "PUT", "/api/v3/apps/acked/rules?wait=60", saying(number))
+        written = call(both[number % 2], "PUT", "/api/v3/apps/acked/rules?wait=60", respond_with(number))
         assert written["acked"] == BOTH
-        assert {said(gateway, "acked") for gateway in both * 3} == {str(number)}
+        assert {fetch_text(gateway, "acked") for gateway in both * 3} == {str(number)}
     assert run("apps delete acked --wait") == (
         0,
         "deleted app acked\nApplied on 2/2 gateways.\n",
@@ -141,17 +141,17 @@ def test_a_worker_that_stands_still_holds_back_the_ack(both: list[Gateway]) -> N
 def test_a_rollback_brings_back_the_version(both: list[Gateway]) -> None:
     """16.17: a rollback covers multi-record rules and overrides later changes only if forced."""
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n}/{'x' * 150}"}]} for n in range(300)]
-    rules = {"routes": [*routes, {"name": "rest"}], **saying("old")}
+    rules = {"routes": [*routes, {"name": "rest"}], **respond_with("old")}
     apply(both[0], apps={"undone": {}}, rules={"undone": rules})
-    version = reported(both[0])["gw-0"]["version"]
-    change = apply(both[0], apps={"undone": {"limit": 500}}, rules={"undone": saying("new")})
+    version = gateway_reports(both[0])["gw-0"]["version"]
+    change = apply(both[0], apps={"undone": {"limit": 500}}, rules={"undone": respond_with("new")})
     call(both[0], "PUT", "/api/v3/apps/undone", {"limit": 600})
     assert roll_back(both[1], change, 409)["records"] == ["apps/undone"]
     assert roll_back(both[1], change, force=True)["generation"] > change["generation"]
-    assert {one["version"] for one in reported(both[1]).values()} == {version}
+    assert {one["version"] for one in gateway_reports(both[1]).values()} == {version}
     for path in ("undone/rules", "undone"):
         roll_back(both[1], call(both[0], "DELETE", f"/api/v3/apps/{path}?wait=60"))
-        assert said(both[0], "undone") == "old"
+        assert fetch_text(both[0], "undone") == "old"
     roll_back(both[1], {"generation": change["generation"] - 1}, 404)
 
 
@@ -172,11 +172,11 @@ def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Ru
     """16.3, 16.4, 16.17: the response, status and log show a rejection (Envoy Gateway 9198)."""
     plugin = "def before_request(request):\n    return None\n"
     (folder / "gw-0/plugins/geo.py").write_text(plugin)
-    apply(both[0], apps={"a": {}, "b": {}}, rules={"a": saying("old"), "b": saying("old")})
-    rules = {"a": saying("new", {"python": {"file": "geo.py"}}), "b": saying("new")}
+    apply(both[0], apps={"a": {}, "b": {}}, rules={"a": respond_with("old"), "b": respond_with("old")})
+    rules = {"a": respond_with("new", {"python": {"file": "geo.py"}}), "b": respond_with("new")}
     for answer in (apply(both[0], rules=rules, note="geo"), apply(both[0], rules=rules)):
         assert (answer["acked"], answer["refused"][0]["reason"]) == (BOTH[:1], "missing_plugin")
-    assert [said(gateway, "b") for gateway in both] == ["new", "old"]
+    assert [fetch_text(gateway, "b") for gateway in both] == ["new", "old"]
     assert apply(both[0], apps={"c": {}})["acked"] == BOTH
     code, text = run("gateways")
     assert (code, "plugin file geo.py not found" in text) == (1, True)
@@ -192,23 +192,23 @@ def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Ru
 
     both[1].terminate()
     both[1].start()
-    assert said(both[1], "a") == "old"
+    assert fetch_text(both[1], "a") == "old"
     wait_until(lambda: call(both[1], "GET", "/api/v3/changes?match=geo")["found"] == 1)
     (folder / "gw-1/plugins/geo.py").write_text(plugin)
     both[1].signal(signal.SIGHUP)
-    wait_until(lambda: run("gateways")[0] == 0 and said(both[1], "b") == "new")
+    wait_until(lambda: run("gateways")[0] == 0 and fetch_text(both[1], "b") == "new")
 
 
 def test_a_change_that_kills_is_left(both: list[Gateway]) -> None:
     """16.7: the gateway abandons the change after the second crash, not the first."""
-    apply(both[0], apps={"deadly": {}}, rules={"deadly": saying("old")})
-    change = apply(both[0], rules={"deadly": saying("new")})
+    apply(both[0], apps={"deadly": {}}, rules={"deadly": respond_with("old")})
+    change = apply(both[0], rules={"deadly": respond_with("new")})
     for served in ("new", "old"):
         both[1].kill()
         both[1].start()
-        assert said(both[1], "deadly") == served
-    wait_until(lambda: reported(both[0])["gw-1"]["refused"])
-    (refusal,) = reported(both[0])["gw-1"]["refused"]
+        assert fetch_text(both[1], "deadly") == served
+    wait_until(lambda: gateway_reports(both[0])["gw-1"]["refused"])
+    (refusal,) = gateway_reports(both[0])["gw-1"]["refused"]
     assert (refusal["generation"], refusal["reason"]) == (change["generation"], "crashed")
     assert roll_back(both[0], change)["acked"] == BOTH
 
@@ -219,15 +219,15 @@ def test_an_older_gateway_is_named(both: list[Gateway]) -> None:
     def report(*, leaving: bool) -> None:
         facts = {"gateway": "old", "cluster": "c1", "version": "0.1", "revision": 0, "mode": "live"}
         made = GatewayReport.model_validate({**facts, "leaving": leaving, "problems": ()})
-        both[0].cluster.bus.publish(subject_of("c1", "old"), made.encode(None))
-        wait_until(lambda: all(("old" in reported(one)) != leaving for one in both))
+        both[0].cluster.publisher.publish(subject_of("c1", "old"), made.encode(None))
+        wait_until(lambda: all(("old" in gateway_reports(one)) != leaving for one in both))
 
     report(leaving=False)
     call(both[0], "PUT", "/api/v3/apps/plain", {}, 201)
     for error in (
         call(both[0], "PUT", "/api/v3/apps/plain", {"callers": ["keys"]}, 409),
-        apply(both[0], 409, rules={"plain": saying("x")}),
+        apply(both[0], 409, rules={"plain": respond_with("x")}),
     ):
         assert (error["reason"], error["gateways"]) == ("gateway_too_old", ["c1/old"])
     report(leaving=True)
-    assert apply(both[0], rules={"plain": saying("x")})["acked"] == BOTH
+    assert apply(both[0], rules={"plain": respond_with("x")})["acked"] == BOTH

@@ -11,7 +11,7 @@ import pytest
 
 from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
-from tests.support.config_changes import said, saying
+from tests.support.config_changes import fetch_text, respond_with
 from tests.support.gateway import wait_until
 from tests.support.tenant_gateways import Platform, platform_of
 
@@ -80,18 +80,18 @@ def test_pruning_undoes_a_reverted_commit(platform: Platform, run: Run) -> None:
     platform.done("PUT", "apps/manual", {})
     write("other/blog.json", apps={"blog": {}})
     run("apply other")
-    write("site/rules.json", rules={"shop": saying("broken")})
+    write("site/rules.json", rules={"shop": respond_with("broken")})
     run("apply site --wait")
-    assert said(platform.gateway, "shop") == "broken"
+    assert fetch_text(platform.gateway, "shop") == "broken"
 
     Path("site/rules.json").unlink()
     assert "? rules/shop\n" in run("diff site --exit-code", code=1)
     assert "add --prune" in run("apply site")
     assert "- rules/shop\n" in run("diff site --prune")
-    assert said(platform.gateway, "shop") == "broken"
+    assert fetch_text(platform.gateway, "shop") == "broken"
     output = run("apply site --prune --wait")
     assert re.findall(r"^[-+~?] .*", output, re.MULTILINE) == ["- rules/shop"]
-    assert said(platform.gateway, "shop") != "broken"
+    assert fetch_text(platform.gateway, "shop") != "broken"
     assert run("diff site --exit-code") == "nothing to change: 1 record up to date\n"
     for app in ("manual", "blog"):
         platform.done("GET", f"apps/{app}")
@@ -138,12 +138,12 @@ def test_repositories_with_the_same_directory_name_do_not_prune_each_other(
 def test_a_record_recreated_by_hand_is_not_managed(platform: Platform) -> None:
     """An edit keeps the manager, but a new record under the same name has none."""
     apps: dict[str, Any] = {"edited": {}, "put": {}, "posted": {}, "restored": {}}
-    apply(platform, manager="hand", apps=apps, rules={"edited": saying("a")})
+    apply(platform, manager="hand", apps=apps, rules={"edited": respond_with("a")})
     platform.done("PUT", "apps/edited", {"limit": 5})
     for path in ("apps/put", "apps/posted", "apps/edited/rules"):
         platform.done("DELETE", path)
     platform.done("PUT", "apps/put", {})
-    platform.done("PUT", "apps/edited/rules", saying("a"))
+    platform.done("PUT", "apps/edited/rules", respond_with("a"))
     apply(platform, apps={"posted": {}})
     roll_back(platform, platform.done("DELETE", "apps/restored?wait=30"))
     assert managed(platform, "hand") == ["apps/edited", "apps/restored"]
@@ -182,7 +182,7 @@ def test_rollouts_keep_the_managers(platform: Platform) -> None:
     token = issuing.token(tenants=["roller"])
     base: dict[str, Any] = {"manager": "waves", "apps": {"waved": {}}}
     apply(platform, token, **base)
-    added = apply(platform, token, **base, rules={"waved": saying("a")}, rollout="immediate")
+    added = apply(platform, token, **base, rules={"waved": respond_with("a")}, rollout="immediate")
     finish(added, "start", "complete")
     finish(apply(platform, token, **base, prune=True, rollout="canary"), "abort", "rolled_back")
     assert managed(platform, "waves", token) == ["apps/waved", "rules/waved"]
@@ -195,7 +195,7 @@ def test_rollouts_keep_the_managers(platform: Platform) -> None:
 def test_a_staged_rollout_on_one_gateway_waits_for_requests(platform: Platform) -> None:
     apply(platform, apps={"staged": {}})
     strategy = {"strategy": "staged", "promote_after": 0}
-    rollout = apply(platform, rules={"staged": saying("new")}, rollout=strategy)["rollout"]
+    rollout = apply(platform, rules={"staged": respond_with("new")}, rollout=strategy)["rollout"]
     assert rollout["waves"] == 3
     path = f"rollouts/{rollout['id']}"
     platform.done("POST", f"{path}/start")

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.plugin_gateway import Plugged
+from tests.support.plugin_gateway import PluginGateway
 
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_the_next_request_meets_the_new_rules(tmp_path: Path, workers: int) -> None:
     """16.4: this holds even though requests are served while rules compile incrementally."""
-    with Plugged(tmp_path, {"processes": {"workers": workers}}) as plugged:
+    with PluginGateway(tmp_path, {"processes": {"workers": workers}}) as plugged:
         host = plugged.app([])
         for status in (401, 402, 403, 404, 405):
             routes = [
@@ -19,4 +19,4 @@ def test_the_next_request_meets_the_new_rules(tmp_path: Path, workers: int) -> N
             ]
             rules = {"routes": routes, "plugins": [{"respond": {"status": status}}]}
             plugged.put(host.app, "/rules", rules)
-            assert plugged.gateway.ask(host.hostname, f"/{status}/0").status == status
+            assert plugged.gateway.request(host.hostname, f"/{status}/0").status == status

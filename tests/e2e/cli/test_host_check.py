@@ -172,7 +172,7 @@ def test_a_host_that_runs_is_not_disturbed(
     named = {"gateway": f"http://127.0.0.1:{gateway.internal_port}"}
     running = Program([*SMARTGW, *given.argv(**named)])
     try:
-        wait_until(lambda: gateway.state(given.host_id) == "healthy", within=60)
+        wait_until(lambda: gateway.state(given.host_id) == "healthy", timeout=60)
         boot = gateway.hosts()[given.host_id]["boot"]
         steps = [step for step in STEPS if step not in ("bus", "announced")]
         assert check(capsys, given.argv(**named))[:2] == (0, steps)

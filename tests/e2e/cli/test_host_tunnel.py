@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from smartgw.commands.host.enroll import is_local_only
-from smartgw.commands.host.join import label_of
+from smartgw.commands.host.join import to_label
 from smartgw.commands.main import main
 from smartgw.features.hosts.tokens import read_join
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from smartgw_hosts import keyfile
 from smartgw_hosts.tunnel.agent import TunnelAgent
 from tests.support.cli.host import host
@@ -49,7 +49,7 @@ class Place:
 
     def serves(self, hostname: str) -> bool:
         """Return whether the app responds."""
-        return self.gateway.ask(hostname).status == 200
+        return self.gateway.request(hostname).status == 200
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +86,7 @@ def test_upstream_options_apply_through_a_tunnel(place: Place, tmp_path: Path) -
     """12.4: a pinned key, a base path, the Host header and a health check."""
     key = tmp_path / "nas.seed"
     hostname = place.enroll("nas", key)
-    app = TlsServer(tmp_path, new_authority("private", "localhost", time.time()))
+    app = TlsServer(tmp_path, new_local_ca("private", "localhost", time.time()))
     with host(
         f"https://127.0.0.1:{app.upstream.port}/base",
         "--upstream-key",
@@ -191,7 +191,7 @@ def test_a_joining_host_registers_its_app_and_prints_the_url(
     assert json.loads(body)["limit"] is None
     tokens = json.loads(smartgw(place, capsys, "enrollments", "list", "--json"))["tokens"]
     (host_id,) = (one for token in tokens if token["apps"] == ["printed"] for one in token["hosts"])
-    assert host_id.startswith(label_of(socket.gethostname().partition(".")[0]))
+    assert host_id.startswith(to_label(socket.gethostname().partition(".")[0]))
     assert host_id in smartgw(place, capsys, "enrollments")
 
 
@@ -257,7 +257,7 @@ def test_a_host_in_another_language_serves(place: Place, tmp_path: Path) -> None
         ["node", "-e", node_example()], env={**os.environ, **variables, "KEY_FILE": str(key)}
     )
     try:
-        wait_until(lambda: place.gateway.ask(hostname).body == b"hello from node\n")
+        wait_until(lambda: place.gateway.request(hostname).body == b"hello from node\n")
     finally:
         process.kill()
         process.wait()

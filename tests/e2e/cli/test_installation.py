@@ -71,7 +71,7 @@ def shows(run: Run, gateway: Gateway, command: str, *texts: str) -> str:
         output = run(gateway, *command.split())[1]
         return all(text in output for text in texts)
 
-    wait_until(has_texts, what=lambda: f"{texts} in: {output}")
+    wait_until(has_texts, description=lambda: f"{texts} in: {output}")
     return output
 
 
@@ -106,7 +106,7 @@ def test_status_is_complete_at_every_gateway(installation: Installation, run: Ru
     try:
 
         def redis_is_down() -> bool:
-            installation.east1.ask(host.hostname)
+            installation.east1.request(host.hostname)
             return "DOWN (127.0.0.1" in run(installation.west, "status")[1]
 
         wait_until(redis_is_down)
@@ -122,9 +122,9 @@ def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, r
     shows(run, east, f"hosts show {host.host_id}", "state healthy", host.app)
     shows(run, east, f"explain {host.host_id}", f"west: host {host.host_id} is healthy")
     shows(run, east, f"explain {host.hostname}", "west: served by a local host", host.host_id)
-    refused = installation.east1.ask(federation.hostname(federation.app("east")))
+    refused = installation.east1.request(federation.hostname(federation.app("east")))
     assert refused.status == 503
-    shows(run, west, f"explain {refused.one('x-request-id')}", "east: 503 no_upstream")
+    shows(run, west, f"explain {refused.header('x-request-id')}", "east: 503 no_upstream")
 
 
 def test_explain_names_the_routes_that_exist(installation: Installation, run: Run) -> None:
@@ -153,7 +153,7 @@ def test_a_drain_holds_at_every_gateway(installation: Installation, run: Run) ->
     east2.kill()
     east2.start()
     wait_until(lambda: east2.state("host-50") == "drained")
-    assert [gateway.ask(host.hostname).status for gateway in (east1, east2)] == [503, 503]
+    assert [gateway.request(host.hostname).status for gateway in (east1, east2)] == [503, 503]
     assert not host.upstream.requests
 
     shows(run, east2, "undrain --host host-50", "back in use in cluster east")
@@ -191,7 +191,7 @@ def test_a_lost_gateway_is_reported_once(installation: Installation, run: Run) -
         present = (one for one in problems if one["resolved_at"] is None)
         return [one["gateways"] for one in present if one["subject"]["name"] == name(east2)]
 
-    wait_until(lambda: reporters() == [[name(east1), name(west)]], what=reporters)
+    wait_until(lambda: reporters() == [[name(east1), name(west)]], description=reporters)
     output = shows(run, west, "status", f"{name(east2)} silent", "one gateway left")
     assert output.count(f"{id_of(east2)} in cluster east has not reported") == 1
     rows = {row["gateway"]: row for row in get(east1, "gateways")["gateways"]}

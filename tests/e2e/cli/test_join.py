@@ -19,12 +19,12 @@ from smartgw.cli.errors import CommandError
 from smartgw.commands.host import join
 from smartgw.commands.main import main
 from smartgw.features.apps.api.apps import AppWrite
-from smartgw.features.apps.cli.options import MEMBERS
+from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol import enrollment
 from tests.support.demo import Demo
 from tests.support.gateway import wait_until
-from tests.support.plain_app import USED, OwnApp, use
+from tests.support.plain_app import EXPECTED_APP_RESULTS, PlainApp, exercise_app
 from tests.support.programs import SMARTGW, Program
 from tests.support.servers import PATIENCE, free_port
 
@@ -56,7 +56,7 @@ class Host:
 
     def says(self, text: str) -> None:
         """Wait until the log contains `text`."""
-        wait_until(lambda: text in self.log, within=60, what=lambda: f"{text!r} in {self.log}")
+        wait_until(lambda: text in self.log, timeout=60, description=lambda: f"{text!r} in {self.log}")
 
     def end(self, number: signal.Signals = signal.SIGINT) -> int:
         """Stop the process and return its exit code."""
@@ -87,18 +87,18 @@ def name_owned_by(cluster: str, prefix: str = "own") -> str:
 
 def used(demo: Demo, hostname: str, name: str, by: str = "") -> list[Any]:
     """Exercise an app through every gateway, or one cluster's, and return the results."""
-    clusters = demo.facts()["clusters"]
+    clusters = demo.manifest()["clusters"]
     gateways = [f"http://{one['http']}" for one in clusters if by in ("", one["id"])]
 
     async def all_of_them() -> list[Any]:
-        return [await use(gateway, hostname, name) for gateway in gateways]
+        return [await exercise_app(gateway, hostname, name) for gateway in gateways]
 
     return asyncio.run(all_of_them())
 
 
 def status(demo: Demo, hostname: str, cluster: str) -> int:
     """Return the status of a GET request to the cluster's gateway."""
-    (address,) = (one["http"] for one in demo.facts()["clusters"] if one["id"] == cluster)
+    (address,) = (one["http"] for one in demo.manifest()["clusters"] if one["id"] == cluster)
     client = HTTPConnection(address, timeout=PATIENCE)
     try:
         client.request("GET", "/", headers={"Host": hostname})
@@ -115,29 +115,29 @@ def test_an_own_app_by_one_command(demo: Demo, tmp_path: Path, cluster: str) -> 
     for a page with many assets.
     """
     name = name_owned_by(cluster)
-    with OwnApp(name) as app, host(tmp_path / name, f"{app.url}/", *of(demo)) as running:
+    with PlainApp(name) as app, host(tmp_path / name, f"{app.url}/", *of(demo)) as running:
         url = running.url()
-        port = demo.facts()["clusters"][0]["http"].rpartition(":")[2]
+        port = demo.manifest()["clusters"][0]["http"].rpartition(":")[2]
         assert url == f"http://{name}.smart-app.localhost:{port}/", running.log
-        assert used(demo, f"{name}.smart-app.localhost", name) == [USED] * 3
+        assert used(demo, f"{name}.smart-app.localhost", name) == [EXPECTED_APP_RESULTS] * 3
 
 
 def test_what_was_decided_about_the_app_stays(
     demo: Demo, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.30: for an already registered app, only a rate limit left at its default changes."""
-    assert set(MEMBERS) == set(AppWrite.model_fields)
+    assert set(WRITABLE_FIELDS) == set(AppWrite.model_fields)
     name = name_owned_by("east", "decided")
     there = ["--dir", str(demo.folder), "--json"]
     decided = ["--sticky", "cookie", "--timeout", "300", "--labels", "tier=gold"]
     assert main(["apps", "set", name, *decided, *there]) == 0
     before = json.loads(capsys.readouterr().out)
-    with OwnApp(name) as app, host(tmp_path, app.url, "--app", name, *of(demo)) as running:
+    with PlainApp(name) as app, host(tmp_path, app.url, "--app", name, *of(demo)) as running:
         assert running.url(), running.log
     assert main(["apps", "show", name, *there]) == 0
     after = json.loads(capsys.readouterr().out)
-    assert {member: after[member] for member in MEMBERS} == {
-        **{member: before[member] for member in MEMBERS},
+    assert {member: after[member] for member in WRITABLE_FIELDS} == {
+        **{member: before[member] for member in WRITABLE_FIELDS},
         "limit": 6000,
     }
 
@@ -149,18 +149,18 @@ def test_it_can_be_started_again_and_beside_another(demo: Demo, tmp_path: Path) 
     the same directory.
     """
     folder = tmp_path / "Mein Büro (2)"
-    with OwnApp("one") as one, OwnApp("two") as two:
+    with PlainApp("one") as one, PlainApp("two") as two:
         for app, number in ((one, signal.SIGINT), (one, signal.SIGKILL), (two, signal.SIGTERM)):
             with host(folder, app.url, *of(demo)) as running:
                 assert "//mein-buro-2.smart-app.localhost:" in running.url(), running.log
-                assert used(demo, "mein-buro-2.smart-app.localhost", app.name) == [USED] * 3
+                assert used(demo, "mein-buro-2.smart-app.localhost", app.name) == [EXPECTED_APP_RESULTS] * 3
                 assert running.end(number) in (0, -signal.SIGKILL)
         with host(folder, one.url, *of(demo)) as first:
             assert first.url()
             with host(folder, two.url, *of(demo)) as second:
                 assert "//mein-buro-2-2.smart-app.localhost:" in second.url(), second.log
-                assert used(demo, "mein-buro-2-2.smart-app.localhost", "two") == [USED] * 3
-                assert used(demo, "mein-buro-2.smart-app.localhost", "one") == [USED] * 3
+                assert used(demo, "mein-buro-2-2.smart-app.localhost", "two") == [EXPECTED_APP_RESULTS] * 3
+                assert used(demo, "mein-buro-2.smart-app.localhost", "one") == [EXPECTED_APP_RESULTS] * 3
 
 
 def test_the_first_host_may_have_an_id_of_its_own(demo: Demo, tmp_path: Path) -> None:
@@ -177,14 +177,14 @@ def test_it_waits_for_the_app(demo: Demo, tmp_path: Path) -> None:
     port = free_port()
     with host(tmp_path, f"http://localhost:{port}", "--app", "Late One", *of(demo)) as running:
         running.says(f"app at http://localhost:{port} refuses connections: waiting for it")
-        with OwnApp("late", port):
+        with PlainApp("late", port):
             assert "//late-one.smart-app.localhost:" in running.url(), running.log
-            assert used(demo, "late-one.smart-app.localhost", "late") == [USED] * 3
+            assert used(demo, "late-one.smart-app.localhost", "late") == [EXPECTED_APP_RESULTS] * 3
 
 
 def test_the_demos_own_apps_keep_their_names(demo: Demo, tmp_path: Path) -> None:
     """17.30: the directory may be named after a demo app or have a reserved name."""
-    with OwnApp("x") as app:
+    with PlainApp("x") as app:
         for folder in ("shop", "verify"):
             with host(tmp_path / folder, app.url, *of(demo)) as running:
                 assert f"//{folder}-2.smart-app" in running.url(), running.log
@@ -203,7 +203,7 @@ def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path
     listen = ["--listen", f"127.0.0.1:{free_port()}"]
     file = demo.folder / "north-enrollment.toml"
     before = file.read_text()
-    with OwnApp(name) as app, host(tmp_path, app.url, *given, *listen) as running:
+    with PlainApp(name) as app, host(tmp_path, app.url, *given, *listen) as running:
         running.says("[[host]]")
         running.says("apps = ")
         entry = running.log[running.log.index("[[host]]") :]
@@ -212,9 +212,9 @@ def test_by_hand_beside_a_demo_it_finds_the_demos_bus(demo: Demo, tmp_path: Path
             file.write_text(f"{before}\n{entry}")
             running.says("a gateway has challenged this host")
             hostname = f"{name}.smart-app.localhost"
-            wait_until(lambda: status(demo, hostname, "north") == 200, what="it is served")
+            wait_until(lambda: status(demo, hostname, "north") == 200, description="it is served")
             # An unregistered app is known only in its host's cluster.
-            assert used(demo, hostname, name, "north") == [{**USED, "limit": "600"}]
+            assert used(demo, hostname, name, "north") == [{**EXPECTED_APP_RESULTS, "limit": "600"}]
         finally:
             file.write_text(before)
 
@@ -224,7 +224,7 @@ def test_check_names_the_cluster_that_the_writes_go_to(
 ) -> None:
     """17.31: the check warns that writes will fail if the owner cluster has no hosts."""
     name = name_owned_by("west", "astray")
-    with OwnApp(name) as app:
+    with PlainApp(name) as app:
         argv = ["host", app.url, "--app", name, *of(demo), "--check"]
         assert main([*argv, "--cluster", "east"]) == 1
         told = capsys.readouterr().out
@@ -340,4 +340,4 @@ def test_without_a_demo_it_says_what_is_needed(
 )
 def test_a_label_is_made_of_a_folders_name(folder: str, label: str) -> None:
     """17.30: any directory name with usable characters becomes a hostname label."""
-    assert join.label_of(folder) == label
+    assert join.to_label(folder) == label

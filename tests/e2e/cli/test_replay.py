@@ -39,11 +39,11 @@ def recorded(
         cluster.host(wait=False, host_id="stranger")
         leaves.stop()
         fails.upstream.close()
-        gateway.ask(fails.hostname)
+        gateway.request(fails.hostname)
         wait_until(lambda: gateway.state(fails.host_id) == "unhealthy")
         wait_until(lambda: gateway.state(leaves.host_id) == "unhealthy")
         wait_until(lambda: gateway.state("stranger") == "provisional")
-        cluster.beating.clear()
+        cluster.heartbeating.clear()
         time.sleep(0.7)
         yield gateway, path, [stays, leaves, fails]
     finally:
@@ -177,7 +177,7 @@ def test_a_message_that_was_ignored_is_told(recorded: tuple[Gateway, Path, list[
     gateway, path, (stays, _, _) = recorded
     cluster = stays.cluster
     subject, payload = stays.message(MessageKind.HEARTBEAT)
-    cluster.bus.publish(subject, payload)
-    cluster.bus.publish(subject, payload)
+    cluster.publisher.publish(subject, payload)
+    cluster.publisher.publish(subject, payload)
     wait_until(lambda: "ignored (replayed: sequence" in replay(path, "--history", stays.host_id)[1])
     assert gateway.state(stays.host_id) == "healthy"

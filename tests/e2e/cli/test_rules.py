@@ -12,7 +12,7 @@ import pytest
 
 from smartgw.commands import main
 from tests.support.gateway import Host, wait_until
-from tests.support.plugin_gateway import Plugged
+from tests.support.plugin_gateway import PluginGateway
 
 BEFORE: dict[str, Any] = {
     "routes": [
@@ -39,11 +39,11 @@ PATHS = ("/", "/api", "/api/", "/api/7", "/api/admin", "/api/7/x", "/%61pi/7", "
 REQUESTS = [*product(("GET", "POST", "PUT"), PATHS, ("curl/7.88.1", "curl/8.1", "Mozilla/5.0"))]
 
 
-def run(plugged: Plugged, host: Host, name: str) -> list[dict[str, Any]]:
+def run(plugged: PluginGateway, host: Host, name: str) -> list[dict[str, Any]]:
     """Send all requests and return their access log entries."""
     for number, (method, path, agent) in enumerate(REQUESTS):
         fields = f"User-Agent: {agent}", f"X-Request-Id: {name}-{number}"
-        plugged.gateway.ask(host.hostname, path, method, *fields)
+        plugged.gateway.request(host.hostname, path, method, *fields)
 
     def lines() -> list[dict[str, Any]]:
         texts = [text for text in plugged.log.read_text().splitlines() if f'"{name}-' in text]
@@ -57,7 +57,7 @@ def test_a_trial_names_what_goes_elsewhere(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """15.8: the report lists exactly the requests that the new rules route differently."""
-    with Plugged(tmp_path) as plugged:
+    with PluginGateway(tmp_path) as plugged:
         host = plugged.app(BEFORE)
         first = run(plugged, host, "first")
         (tmp_path / "after.json").write_text(json.dumps(AFTER))

@@ -45,14 +45,14 @@ def test_all_and_all_but_one(
         return code, *capsys.readouterr()
 
     with Demo(tmp_path, "--clusters", "2", "--hosts", "1", "--port", "0") as demo:
-        gone, there = demo.ready().facts()["clusters"]
+        gone, there = demo.ready().manifest()["clusters"]
         for words in ASKING:
             code, out, err = smartgw(words)
             assert (code, err) == (0, ""), words
             assert max(map(len, out.splitlines())) <= 80, out
             assert "\x1b" not in out
         os.kill(gone["pids"]["gateway"][0], signal.SIGKILL)
-        wait_until(lambda: not is_open(gone["internal"]), what="the gateway to stop")
+        wait_until(lambda: not is_open(gone["internal"]), description="the gateway to stop")
         for words in ASKING:
             code, out, err = smartgw(words)
             named = f"cannot reach a gateway at {gone['internal']} (Connection refused)"

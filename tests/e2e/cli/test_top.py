@@ -10,7 +10,7 @@ from textual.widgets import Static
 from smartgw.cli.client import ApiEndpoint
 from smartgw.commands import main
 from smartgw.features.dashboard.cli.top_screen import Rows, Sheet, Top
-from smartgw.features.dashboard.cli.top_views import Lasting, ViewRow, arranged
+from smartgw.features.dashboard.cli.top_views import DurationCell, ViewRow, filter_and_sort
 from tests.support.gateway import Gateway, MakeHost
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import serve
@@ -76,7 +76,7 @@ def test_without_its_extra(
 
 
 def row(key: str, seconds: float, count: str, *, wrong: bool = False) -> ViewRow:
-    return ViewRow(key, wrong, (key, Lasting(seconds), count), f"{key} is here")
+    return ViewRow(key, wrong, (key, DurationCell(seconds), count), f"{key} is here")
 
 
 def test_rows_in_order() -> None:
@@ -88,7 +88,7 @@ def test_rows_in_order() -> None:
     ]
 
     def keys(words: str, column: int | None) -> str:
-        return "".join(one.key for one in arranged(rows, words, column))
+        return "".join(one.key for one in filter_and_sort(rows, words, column))
 
     assert keys("", None) == "abc"
     assert [keys("", column) for column in range(3)] == ["abc", "acb", "bac"]

@@ -80,7 +80,7 @@ def drill(platform: Platform, seed: Path, count: int, changes: int) -> tuple[str
     cluster.gateways.append(edge)
     edge.spawn()
     patiently(lambda: platform.row("edge-1").get("status") == "acked", "the bundle is in force")
-    wait_until(lambda: edge.ask(host.hostname).status == 200)
+    wait_until(lambda: edge.request(host.hostname).status == 200)
     whole, asked, seconds, sizes = received(edge), Asked(edge), [], []
     for number in range(1, changes + 1):
         before, begun = received(edge), time.monotonic()

@@ -16,20 +16,20 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.gateway import Host
-from tests.support.plugin_gateway import BAD, Plugged
+from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
 
 CLIENTS = 4
 
 
-def ask(plugged: Plugged, host: Host, count: int, statuses: list[int]) -> None:
+def ask(plugged: PluginGateway, host: Host, count: int, statuses: list[int]) -> None:
     """Send requests sequentially on one connection."""
     with plugged.gateway.downstream() as client:
         for _ in range(count):
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            statuses.append(client.answer("GET").status)
+            statuses.append(client.read_response("GET").status)
 
 
-def beside(plugged: Plugged, quiet: Host, host: Host, count: int) -> tuple[list[int], int, float]:
+def beside(plugged: PluginGateway, quiet: Host, host: Host, count: int) -> tuple[list[int], int, float]:
     """Return an app's statuses, plus the failures and p99 of a concurrent healthy app."""
     statuses: list[int] = []
     threads = [
@@ -42,7 +42,7 @@ def beside(plugged: Plugged, quiet: Host, host: Host, count: int) -> tuple[list[
     failed = 0
     while any(thread.is_alive() for thread in threads) or len(took) < 100:
         begun = time.perf_counter()
-        failed += plugged.gateway.ask(quiet.hostname).status != 200
+        failed += plugged.gateway.request(quiet.hostname).status != 200
         took.append(time.perf_counter() - begun)
     return statuses, failed, sorted(took)[len(took) * 99 // 100]
 
@@ -53,12 +53,12 @@ def main(count: int, names: Sequence[str]) -> int:
     settings = {"rate_limits": {"requests": 10_000_000}, "log": {"access": "off"}}
     with (
         tempfile.TemporaryDirectory() as folder,
-        Plugged(Path(folder), settings, timeout=0.05) as plugged,
+        PluginGateway(Path(folder), settings, timeout=0.05) as plugged,
     ):
         quiet = plugged.app([])
         usual = beside(plugged, quiet, plugged.app([{"respond": {}}]), count)[2]
         for name in names:
-            host = plugged.bad_app(name)
+            host = plugged.app_with_failing_plugin(name)
             statuses, failed, p99 = beside(plugged, quiet, host, count)
             wrong = len(host.upstream.requests) + sum(status != 503 for status in statuses)
             past, failures = past + wrong, failures + failed
@@ -69,4 +69,4 @@ def main(count: int, names: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000, sys.argv[2:] or [*BAD]))
+    sys.exit(main(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000, sys.argv[2:] or [*FAILING_PLUGINS]))

@@ -19,7 +19,7 @@ from typing import Any
 from smartgw.features.rollouts.data.traffic import has_new_rules
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway
-from tests.support.raw_http import BadAnswer
+from tests.support.raw_http import InvalidResponse
 from tests.support.rollout_gateways import (
     NOWHERE,
     Rolling,
@@ -50,7 +50,7 @@ def load(gateway: Gateway, app: str, ended: threading.Event) -> list[tuple[float
         begun = time.monotonic()
         try:
             good = marks(gateway, app, [user])[user] == "old"
-        except (OSError, BadAnswer):
+        except (OSError, InvalidResponse):
             good = False
         asked.append((begun, user, good))
     return asked

@@ -56,7 +56,7 @@ class Program:
             assert self.process.poll() is None, self.printed()[-2000:]
             return is_open(f"127.0.0.1:{port}")
 
-        wait_until(ready, within=SERVED, what=self.printed)
+        wait_until(ready, timeout=SERVED, description=self.printed)
         return self
 
     def says(self, text: str) -> Self:
@@ -66,7 +66,7 @@ class Program:
             assert self.process.poll() is None, self.printed()[-2000:]
             return text in self.printed()
 
-        wait_until(ready, within=SERVED, what=self.printed)
+        wait_until(ready, timeout=SERVED, description=self.printed)
         return self
 
     def end(self) -> None:
@@ -86,7 +86,7 @@ class Beside:
 
     def __enter__(self) -> Self:
         self._demo.ready()
-        self.facts: dict[str, Any] = self._demo.facts()
+        self.facts: dict[str, Any] = self._demo.manifest()
         self.clusters: dict[str, dict[str, Any]] = {
             one["id"]: one for one in self.facts["clusters"]
         }

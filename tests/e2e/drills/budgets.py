@@ -22,11 +22,11 @@ from pathlib import Path
 from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
 from tests.support.api_keys import change_key, make_key, register
-from tests.support.budget_gateway import CHAT, Metered, model, stream
+from tests.support.budget_gateway import CHAT, BudgetGateway, model, stream
 from tests.support.federation import Federation
-from tests.support.gateway import USUAL, Gateway, Host, wait_until
-from tests.support.generations import QUICK, end, exit_code
-from tests.support.raw_http import Answer
+from tests.support.gateway import DEFAULT_TIMEOUTS, Gateway, Host, wait_until
+from tests.support.generations import FAST_SHUTDOWN, signal_and_wait, exit_code
+from tests.support.raw_http import RawResponse
 from tests.support.servers import Valkey
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
@@ -50,7 +50,7 @@ def burst(folder: Path) -> tuple[str, bool]:
     with ExitStack() as stack:
         valkey = stack.enter_context(Valkey())
         settings = {"redis": {"servers": [valkey.url]}, "processes": {"workers": 2}}
-        metered = stack.enter_context(Metered(folder, settings))
+        metered = stack.enter_context(BudgetGateway(folder, settings))
         # The daily budget does not refill, so it accounts for every unit.
         host = metered.app(each(slow), budget={"app": size, "caller": size, "day": day})
         metered.cluster.gateway(settings)
@@ -61,10 +61,10 @@ def burst(folder: Path) -> tuple[str, bool]:
         calls = [pool.submit(_call, one, host) for one in metered.cluster.gateways * 100]
         wait_until(lambda: sum(call.done() for call in calls) + len(got) == len(calls))
         most = size + int((time.monotonic() - began) * size / 60)
-        reserved = day - metered.left(host, "caller-day")
+        reserved = day - metered.remaining(host, "caller-day")
         gate.set()
         statuses = Counter(call.result().status for call in calls)
-        wait_until(lambda: metered.left(host, "caller-day") == day - 50 * len(got))
+        wait_until(lambda: metered.remaining(host, "caller-day") == day - 50 * len(got))
     good = size * 0.9 < reserved <= most and statuses == {200: len(got), 429: 200 - len(got)}
     return f"{reserved:,} of at most {most:,} reserved, {len(got)} calls cost 50 each", good
 
@@ -72,14 +72,14 @@ def burst(folder: Path) -> tuple[str, bool]:
 def store(folder: Path) -> tuple[str, bool]:
     """Make Valkey unavailable in several ways, using the default Redis timeout."""
     told, good = [], True
-    usual = USUAL["store"]
+    usual = DEFAULT_TIMEOUTS["store"]
     assert isinstance(usual, Mapping)
     with (
         Valkey() as valkey,
-        Metered(folder, {"redis": {**usual, "servers": [valkey.url]}}) as metered,
+        BudgetGateway(folder, {"redis": {**usual, "servers": [valkey.url]}}) as metered,
     ):
         gateway, host, free = metered.gateway, metered.app(), metered.cluster.host()
-        rights = partial(valkey.ask, "ACL SETUSER default")
+        rights = partial(valkey.request, "ACL SETUSER default")
         faults: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
             "stopped": (valkey.terminate, valkey.start),
             "frozen": (valkey.freeze, valkey.thaw),
@@ -94,7 +94,7 @@ def store(folder: Path) -> tuple[str, bool]:
             for _ in range(calls):
                 refused = _call(gateway, host)
                 wrong += (refused.status, reason(refused)) != (503, "redis_unavailable")
-                wrong += gateway.ask(free.hostname).status != 200
+                wrong += gateway.request(free.hostname).status != 200
                 time.sleep(0.02)
             wait_until(lambda: b"redis_down" in gateway.internal("/readyz")[1])
             wrong += len(host.upstream.requests) - heard
@@ -116,7 +116,7 @@ def secrets(folder: Path) -> tuple[str, bool]:
     # Valkey's append-only file contains every key and value ever written.
     with (
         Valkey("--appendonly", "yes") as valkey,
-        Metered(folder, {**settings, **QUICK, "redis": {"servers": [valkey.url]}}) as metered,
+        BudgetGateway(folder, {**settings, **FAST_SHUTDOWN, "redis": {"servers": [valkey.url]}}) as metered,
     ):
         gateway, callers = metered.gateway, ["keys", {"issuer": issuing.NAME, "role": "invoker"}]
         gateway.internal("/metrics/apps")
@@ -146,7 +146,7 @@ def secrets(folder: Path) -> tuple[str, bool]:
         kept = [answer.head + answer.body for answer in answers]
         kept += [one.head for host, _ in fates for one in host.upstream.requests]
         kept += _told(gateway, f"explain?host={served.hostname}&path=/v1/models&key={key_id}")
-        end(gateway)
+        signal_and_wait(gateway)
         valkey.terminate()
         for place in (folder, gateway.folder, metered.nats.folder, valkey.folder):
             kept += [path.read_bytes() for path in place.rglob("*") if path.is_file()]
@@ -198,11 +198,11 @@ def revoked(folder: Path) -> tuple[str, bool]:
                 clients = [stack.enter_context(one.downstream()) for one in gateways]
                 for client in clients:
                     client.send(handshake.encode())
-                    assert client.answer().status == 101
+                    assert client.read_response().status == 101
                 began = time.monotonic()
                 change_key(revoking, "DELETE", key_id)
                 all_answer(field, 401)
-                assert all(client.rest().startswith(b"\x88") for client in clients)
+                assert all(client.read_to_end().startswith(b"\x88") for client in clients)
                 slowest = max(slowest, time.monotonic() - began)
     return f"refused and closed everywhere after {slowest:.2f} s at most", slowest <= WITHIN
 
@@ -219,7 +219,7 @@ def _paced(connection: Connection, request: Request) -> None:
     if asked.get("stall") == "within a body":
         connection.send(b'HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{"choices"')
     else:
-        stream(connection, events(), whole="stall" not in asked)
+        stream(connection, events(), complete="stall" not in asked)
     if "stall" in asked:
         connection.ended()
 
@@ -227,7 +227,7 @@ def _paced(connection: Connection, request: Request) -> None:
 def gaps(folder: Path) -> tuple[str, bool]:
     """With a 1 s idle timeout, stall a host at each stage, then stream for two minutes."""
     told, good = [], True
-    with Metered(folder) as metered:
+    with BudgetGateway(folder) as metered:
         host = metered.app(each(_paced), timeouts={"idle": 1})
         for place, events in (("after its head", 0), ("within a body", 0), ("within a stream", 2)):
             began = time.monotonic()
@@ -243,7 +243,7 @@ def restart(folder: Path) -> tuple[str, bool]:
     """Restart two gateways one at a time, each with 50 streams of 15 s and 100 short calls."""
     settings = {"processes": {"shutdown_delay": 1}}
     calls: list[Future[bool]] = []
-    with Metered(folder, settings) as metered, ThreadPoolExecutor(150) as pool:
+    with BudgetGateway(folder, settings) as metered, ThreadPoolExecutor(150) as pool:
         gateways = metered.gateway, metered.cluster.gateway(settings)
         host = metered.app(each(_paced))
 
@@ -269,12 +269,12 @@ def restart(folder: Path) -> tuple[str, bool]:
 def _streams(gateway: Gateway, host: Host, events: int) -> bool:
     """Return whether a stream with the given number of events arrives complete."""
     call = json.dumps({"stream": True, "max_tokens": 100, "events": events}).encode()
-    answer = gateway.ask(host.hostname, CHAT, "POST", body=call)
+    answer = gateway.request(host.hostname, CHAT, "POST", body=call)
     return answer.complete and answer.body == _EVENT * events
 
 
-def _call(gateway: Gateway, host: Host, *fields: str) -> Answer:
-    return gateway.ask(host.hostname, CHAT, "POST", *fields, body=HELLO)
+def _call(gateway: Gateway, host: Host, *fields: str) -> RawResponse:
+    return gateway.request(host.hostname, CHAT, "POST", *fields, body=HELLO)
 
 
 PARTS = (burst, store, secrets, revoked, gaps, restart)

@@ -42,7 +42,7 @@ def main(count: int) -> int:
                 found = []
                 for number in range(count):
                     client.send(f"{head}{number}\r\n\r\n".encode())
-                    found.append(client.answer("GET").one("x-host-of"))
+                    found.append(client.read_response("GET").header("x-host-of"))
                 return found
 
         weigh(5)

@@ -24,13 +24,13 @@ import nats
 from nats.aio.msg import Msg
 
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw_certs.admission import LOST_AFTER
+from smartgw_certs.admission import LEASE_TTL_SECONDS
 from tests.support.certs.pebble import Pebble
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream
 
-WITHIN = 5 * LOST_AFTER
+WITHIN = 5 * LEASE_TTL_SECONDS
 """Seconds allowed for the last gateway to finish 20 orders, starting a minute after the others were
 stopped.
 """
@@ -61,7 +61,7 @@ class Order:
         """Record a stored write. Return False if its author no longer held the order."""
         before, self.record = self.record, record
         held = before.holder if before is not None else ""
-        lost = now - self.at > LOST_AFTER - LATE
+        lost = now - self.at > LEASE_TTL_SECONDS - LATE
         lawful = held in ("", author) or (record.holder == author and lost)
         self.at = now
         if not record.holder:
@@ -164,7 +164,7 @@ class Site:
         self.clusters = [Cluster(name, self.nats, enrolled=1) for name in ("one", "two", "three")]
         dns, self.web = free_port(), free_port()
         self.pebble = Pebble(dns_port=dns, PEBBLE_AUTHZREUSE="0")
-        self.pebble.look_at(self.web)
+        self.pebble.set_http01_port(self.web)
         self.pebble.start()
         self.ports: dict[str, int] = {}
         acme = {
@@ -250,11 +250,11 @@ def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[
     seen = set(site.pebble.issued())
     for name in names:
         site.call("POST", f"certificates/{name}/renew")
-    until = time.monotonic() + LOST_AFTER / 2
+    until = time.monotonic() + LEASE_TTL_SECONDS / 2
     while Step.SIGNED in ledger.planned and time.monotonic() < until:
         for serial in [one for one in site.pebble.issued() if one not in seen]:
             seen.add(serial)
-            ledger.reached(site.pebble.signed(serial), Step.SIGNED)
+            ledger.reached(site.pebble.hostname_for_serial(serial), Step.SIGNED)
         time.sleep(0.01)
     ledger.planned.clear()
     time.sleep(1.0)  # let their last writes be stored or rejected
@@ -273,7 +273,7 @@ def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[
         else:
             ledger.gateways[holder].kill()
             ledger.gateways[holder].start()
-    wait_until(lambda: late <= ledger.refused.keys(), what=lambda: late - ledger.refused.keys())
+    wait_until(lambda: late <= ledger.refused.keys(), description=lambda: late - ledger.refused.keys())
     wait_until(lambda: all(len(one) == 1 for one in site.shown(names).values()))
     after = site.shown(names)
     new = sum(before[name] != after[name] for name in names)

@@ -58,7 +58,7 @@ def main() -> int:
 
         resolvers = [Resolver(resolve), Resolver(resolve, (KNOT, 53))]
         pebble = Pebble(dns_port=resolvers[0].address[1])
-        pebble.look_at(web)
+        pebble.set_http01_port(web)
         pebble.start()
         secret = Path(folder, "update.key")
         secret.touch(0o600)
@@ -139,7 +139,7 @@ def _order(gateways: Sequence[Gateway], pebble: Pebble, ways: Mapping[str, list[
     def count(name: str) -> int:
         for serial in pebble.issued():
             if serial not in signed:
-                signed[serial] = pebble.signed(serial)
+                signed[serial] = pebble.hostname_for_serial(serial)
         return [*signed.values()].count(name)
 
     def left() -> list[str]:

@@ -25,9 +25,9 @@ import nats
 from nats.js.errors import KeyNotFoundError
 
 from smartgw.state import jetstream
-from tests.support.config_changes import apply, call, reported, said, saying, sharing
+from tests.support.config_changes import apply, call, gateway_reports, fetch_text, respond_with, gateways_with_shared_state
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.jetstream_api import ask, restored_from_backup
+from tests.support.jetstream_api import jetstream_request, restored_from_backup
 from tests.support.state_stores import BUCKET, NatsCluster
 
 APPS = [f"app-{number}" for number in range(999)]
@@ -54,7 +54,7 @@ class Halves:
             mark = {"label": APPS[0]} if number % 7 == 0 else {}
             change = {
                 "apps": {f"mark-{number}": mark},
-                "rules": dict.fromkeys(apps, saying(number)),
+                "rules": dict.fromkeys(apps, respond_with(number)),
             }
             self.answers[number], text = gateway.internal("/api/v3/changes", "POST", change)
             if self.answers[number] == 503:
@@ -68,7 +68,7 @@ class Halves:
             while not self.ended.is_set():
                 app = random.choice(APPS)
                 client.send(f"GET / HTTP/1.1\r\nHost: {app}.{BASE_DOMAIN}\r\n\r\n".encode())
-                looks.append((app, int(client.answer("GET").body)))
+                looks.append((app, int(client.read_response("GET").body)))
 
     def stored(self, gateway: Gateway) -> dict[int, int]:
         """Return the revision of each stored change."""
@@ -97,7 +97,7 @@ class Halves:
 
 def halves(gateways: list[Gateway], bus: NatsCluster, share: float) -> tuple[str, bool]:
     apply(gateways[0], apps={app: {} for app in APPS})
-    apply(gateways[0], rules=dict.fromkeys(APPS, saying(0)))
+    apply(gateways[0], rules=dict.fromkeys(APPS, respond_with(0)))
     run, kills, end = Halves(), 0, time.monotonic() + 60 * share
     with ThreadPoolExecutor(9) as pool:
         work = [pool.submit(run.write, gateway) for gateway in gateways[:3]]
@@ -130,15 +130,15 @@ def halves(gateways: list[Gateway], bus: NatsCluster, share: float) -> tuple[str
 
 
 def acks(gateways: list[Gateway], _: NatsCluster, share: float) -> tuple[str, bool]:
-    apply(gateways[0], apps={"shop": {}}, rules={"shop": saying(0)})
+    apply(gateways[0], apps={"shop": {}}, rules={"shop": respond_with(0)})
     writes, acked, old = round(1000 * share), 0, 0
     with ThreadPoolExecutor(len(gateways)) as pool:
         for number in range(1, writes + 1):
             writer = gateways[number % len(gateways)]
-            written = call(writer, "PUT", "/api/v3/apps/shop/rules?wait=10", saying(number))
+            written = call(writer, "PUT", "/api/v3/apps/shop/rules?wait=10", respond_with(number))
             asked = [one for n, one in enumerate(gateways) if f"c1/gw-{n}" in written["acked"]]
             acked += len(asked)
-            old += sum(text != str(number) for text in pool.map(said, asked, ["shop"] * len(asked)))
+            old += sum(text != str(number) for text in pool.map(fetch_text, asked, ["shop"] * len(asked)))
     good = not old and acked == writes * len(gateways)
     return f"{writes:,} writes, {acked:,} ACKs, {old} of them served the old", good
 
@@ -148,14 +148,14 @@ def versions(gateways: list[Gateway], bus: NatsCluster, _: float) -> tuple[str, 
     for gateway in gateways:
         apply(gateway, delete=[f"{kind}/{app}" for kind in ("apps", "rules") for app in apps])
         random.shuffle(apps)
-        apply(gateway, apps={app: {} for app in apps}, rules={app: saying(app) for app in apps})
+        apply(gateway, apps={app: {} for app in apps}, rules={app: respond_with(app) for app in apps})
         made.add(agreed(gateways))
     with restored_from_backup(bus.all[0], BUCKET):
         before = apply(gateways[0], apps={"lost": {}})["generation"]
         other = agreed(gateways)
-    wait_until(lambda: all(said(gateway, "lost") == "404" for gateway in gateways))
+    wait_until(lambda: all(fetch_text(gateway, "lost") == "404" for gateway in gateways))
     made |= {agreed(gateways), asyncio.run(version_of_bucket(bus.all[0].url))}
-    after = reported(gateways[0])["gw-0"]["generation"]
+    after = gateway_reports(gateways[0])["gw-0"]["generation"]
     return (
         f"{len(made)} version by six gateways, a restored backup and plain Python; "
         f"the restore took the generation from {before:,} to {after:,}"
@@ -185,7 +185,7 @@ def agreed(gateways: list[Gateway]) -> str:
     """Wait until all gateways have acknowledged one version, and return it."""
 
     def told() -> set[tuple[str, str, str]]:
-        rows = (row for gateway in gateways for row in reported(gateway).values())
+        rows = (row for gateway in gateways for row in gateway_reports(gateway).values())
         return {(row["status"], row["mode"], row["version"]) for row in rows}
 
     wait_until(lambda: [one[:2] for one in told()] == [("acked", "live")], 60, told)
@@ -201,7 +201,7 @@ def main() -> int:
     bus = NatsCluster()
     try:
         asyncio.run(bus.start())
-        wait_until(lambda: "config" in ask(bus.all[0], *jetstream.create_question(BUCKET, 3)))
+        wait_until(lambda: "config" in jetstream_request(bus.all[0], *jetstream.create_bucket_request(BUCKET, 3)))
         servers = bus.servers * 2
         settings = [
             {"nats": {"servers": servers[n % 3 :][:3]}, "processes": {"workers": 2 if n > 3 else 1}}
@@ -209,7 +209,7 @@ def main() -> int:
         ]
         with (
             tempfile.TemporaryDirectory() as folder,
-            sharing(Path(folder), *settings, nats=bus.all[0]) as gateways,
+            gateways_with_shared_state(Path(folder), *settings, nats=bus.all[0]) as gateways,
         ):
             figure, good = drills[args.drill](gateways, bus, args.share)
             for gateway in gateways:

@@ -37,7 +37,7 @@ def alike(gateway: Gateway, rounds: int) -> tuple[bool, float]:
             place = number % 2
             began = time.perf_counter()
             client.send(requests[place])
-            answer = client.answer()
+            answer = client.read_response()
             times[place].append(time.perf_counter() - began)
             texts[place].add(_VARYING.sub(b"", answer.head + answer.body))
     inner, outer = map(median, times)
@@ -56,7 +56,7 @@ def rotated(gateway: Gateway, cluster: Cluster, rotations: int) -> tuple[int, in
         with gateway.downstream() as client:
             while not stop.is_set():
                 client.send(f"{head}X-Api-Key: {texts[place]}\r\n\r\n".encode())
-                statuses.append(client.answer().status)
+                statuses.append(client.read_response().status)
 
     callers = [threading.Thread(target=call, args=(place,)) for place in (0, 1)]
     for caller in callers:

@@ -19,7 +19,7 @@ from tests.e2e.drills.many_apps import apps, fill
 from tests.e2e.drills.many_hosts import HEARTBEAT, Crowd
 from tests.e2e.drills.paced import Paced
 from tests.support.gateway import Cluster, Gateway
-from tests.support.jetstream_api import ask
+from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 
@@ -55,7 +55,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=args.hosts + 2)
     paced = crowd = None
     try:
-        ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
+        jetstream_request(cluster.nats, *jetstream.create_bucket_request(BUCKET, 1))
         fill(cluster, apps(args.apps, 1))
         with alone(cluster, {"state": {"bucket": BUCKET}}) as gateway:
             paced = Paced(cluster, gateway, rate=args.rate)

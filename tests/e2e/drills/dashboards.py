@@ -19,12 +19,12 @@ from urllib.parse import urlencode
 
 import yaml
 
-from smartgw.cli.client import ApiEndpoint, done
-from smartgw.cli.client import ask as ask_api
+from smartgw.cli.client import ApiEndpoint, response_body
+from smartgw.cli.client import send_api_request as ask_api
 from smartgw.commands.demo.cluster import CATALOG
 from smartgw.commands.demo.model import MODEL
 from tests.support.budget_gateway import CHAT
-from tests.support.demo import Demo, ask
+from tests.support.demo import Demo, demo_request
 from tests.support.gateway import wait_until
 from tests.support.paths import REPO
 from tests.support.servers import Server
@@ -69,7 +69,7 @@ class Prometheus(Server):
     def ask(self, path: str, **parameters: str) -> Any:
         """Call the Prometheus API and return the response's data."""
         where = ApiEndpoint(f"127.0.0.1:{self.port}")
-        return done(ask_api(where, "GET", f"/api/v1/{path}?{urlencode(parameters)}"))["data"]
+        return response_body(ask_api(where, "GET", f"/api/v1/{path}?{urlencode(parameters)}"))["data"]
 
     def has_data(self, query: str) -> bool:
         """Whether a query yields a number."""
@@ -108,7 +108,7 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="smartgw-dashboards-"))
     try:
         with Demo(folder, "--clusters", "2", "--port", "0") as demo:
-            facts = demo.ready().facts()
+            facts = demo.ready().manifest()
             with Prometheus(facts) as prometheus:
                 empty = [*unanswered(prometheus, facts)]
     finally:
@@ -125,13 +125,13 @@ def main() -> int:
 def unanswered(prometheus: Prometheus, facts: dict[str, Any]) -> Iterator[str]:
     """Send requests, and yield the queries without data."""
     # Gateways start collecting per-app metrics at the first scrape.
-    wait_until(lambda: prometheus.has_data("min(up) == 1 and count(up) == 4"), what="scrapes")
+    wait_until(lambda: prometheus.has_data("min(up) == 1 and count(up) == 4"), description="scrapes")
     for number in range(REQUESTS):
-        ask(facts, "/", app=APP, by=number % 2)
+        demo_request(facts, "/", app=APP, cluster_index=number % 2)
     # A rate needs two different samples, so the model is called before and after a scrape.
     call = {"model": MODEL, "messages": [{"role": "user", "content": "hi"}], "stream": True}
     for _ in range(3):
-        ask(facts, CHAT, "POST", app=CATALOG, body=json.dumps(call).encode())
+        demo_request(facts, CHAT, "POST", app=CATALOG, body=json.dumps(call).encode())
         wait_until(lambda: prometheus.has_data("gen_ai_server_request_duration_seconds_count"))
     for path in DASHBOARDS:
         dashboard = json.loads(path.read_text())

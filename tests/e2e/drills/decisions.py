@@ -70,7 +70,7 @@ def main(argv: Sequence[str]) -> int:
     with tempfile.TemporaryDirectory() as folder:
         options = ("--port", "0", "--hosts", "1", "--clusters", str(args.clusters))
         with Demo(Path(folder), *options) as demo:
-            facts = demo.ready().facts()
+            facts = demo.ready().manifest()
             clusters, token = facts["clusters"], facts["tokens"]["service"]
             for number in range(args.writes):
                 state, wanted = (("suspended", 503), ("active", 200))[number % 2]

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from tests.support.directory_server import LiveValidator, answer, chunked, list_text
+from tests.support.directory_server import LiveValidator, http_response, chunked, list_text
 from tests.support.gateway import Cluster, Gateway, identity_of, seed_file, wait_until
 from tests.support.raw_http import Downstream
 from tests.support.servers import Nats, free_port
@@ -60,7 +60,7 @@ class Trial:
 
     def begin(self) -> None:
         """Publish the cluster list, then start the load."""
-        self.validator.says = self.good()
+        self.validator.response = self.good()
         self.wait_for("fresh")
         for thread in self._threads:
             thread.start()
@@ -86,7 +86,7 @@ class Trial:
             }
             for gateway in self.gateways
         ]
-        return answer(list_text(*entries, *more))
+        return http_response(list_text(*entries, *more))
 
     def mode(self, gateway: Gateway) -> str:
         """Return the directory mode from a gateway's status."""
@@ -135,7 +135,7 @@ class Trial:
                     client = gateway.downstream(timeout=35)
                 host = f"{app}.smart-app.test"
                 client.send(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
-                got = client.answer()
+                got = client.read_response()
                 fault = "" if got.status == 200 else f"{got.status} {got.body[:200]!r}"
             except Exception as error:
                 client, fault = None, repr(error)
@@ -163,7 +163,7 @@ def stopped(trial: Trial) -> str:
 
 def _answering(says: bytes | Sequence[bytes] | None) -> Failure:
     def fail(trial: Trial) -> str:
-        trial.validator.says = says
+        trial.validator.response = says
         trial.wait_for("grace", "unknown")
         time.sleep(trial.scale.hold)
         trial.wait_for("unknown")
@@ -174,7 +174,7 @@ def _answering(says: bytes | Sequence[bytes] | None) -> Failure:
 
 def empty(trial: Trial) -> str:
     """Return a valid but empty list, which makes owners unknown immediately."""
-    trial.validator.says = answer(list_text())
+    trial.validator.response = http_response(list_text())
     trial.wait_for("unknown")
     time.sleep(trial.scale.hold / 4)
     return "unknown at once"
@@ -191,7 +191,7 @@ def changing(trial: Trial) -> str:
     lists = [trial.good(), trial.good(stranger), trial.good({**stranger, "state": "gone"})]
     until, count = time.monotonic() + trial.scale.hold, 0
     while time.monotonic() < until:
-        trial.validator.says = lists[count % len(lists)]
+        trial.validator.response = lists[count % len(lists)]
         count += 1
         time.sleep(0.01)
     return f"{count} changes"
@@ -200,9 +200,9 @@ def changing(trial: Trial) -> str:
 FAILURES: dict[str, Failure] = {
     "stopped": stopped,
     "silent": _answering(None),
-    "brackets": _answering(answer(b"[]")),
-    "braces": _answering(answer(b"{}")),
-    "error-500": _answering(answer(b"oops", 500)),
+    "brackets": _answering(http_response(b"[]")),
+    "braces": _answering(http_response(b"{}")),
+    "error-500": _answering(http_response(b"oops", 500)),
     "garbage": _answering(b"\x00\xffgarbage\r\n\r\n"),
     "ten-megabytes": _answering(chunked(10 << 20)),
     "empty": empty,
@@ -229,7 +229,7 @@ def sit_out(trial: Trial, name: str) -> str:
     """Inject one directory failure and return a summary. Raises if a request fails."""
     before = trial.requests
     note = FAILURES[name](trial)
-    trial.validator.says = trial.good()
+    trial.validator.response = trial.good()
     trial.wait_for("fresh")
     assert trial.failures == [], (len(trial.failures), trial.failures[:3])
     return f"0 of {trial.requests - before} requests failed; {note}"

@@ -20,7 +20,7 @@ import nats
 from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import PROVEN, DomainProof
-from smartgw.features.domains.records import DomainClaim, Look
+from smartgw.features.domains.records import DomainClaim, ClusterCheck
 from smartgw.state import jetstream
 from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.domain_lives import GONE, Side, Table
@@ -40,7 +40,7 @@ async def write_looks(url: str, a_second: int) -> None:
     due = time.monotonic()
     for number in itertools.count():
         finding = PROVEN if number // DOMAINS % 2 else GONE
-        seen = (("us", Look(time.time(), DomainProof.TXT, finding)),)
+        seen = (("us", ClusterCheck(time.time(), DomainProof.TXT, finding)),)
         claim = DomainClaim(
             f"{number % DOMAINS}.example.com",
             "shop",
@@ -104,13 +104,13 @@ async def drill(count: int, a_second: int) -> bool:
         first(pid)
     alone, beside, written = list[float](), list[float](), 0
     try:
-        await until(lambda: gateway.store.desired.revision > a_second)
+        await until(lambda: gateway.store.state.revision > a_second)
         for turn in range(TURNS):
             number = turn * count // TURNS * 2
             with others:
-                before = gateway.store.desired.revision
+                before = gateway.store.state.revision
                 beside += await claims(side, number, count // TURNS)
-                written += gateway.store.desired.revision - before - count // TURNS
+                written += gateway.store.state.revision - before - count // TURNS
             alone += await claims(side, number + count // TURNS, count // TURNS)
     finally:
         others.end()

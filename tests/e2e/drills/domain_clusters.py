@@ -180,7 +180,7 @@ class Clusters:
         found = 0
         for machine, gateway in self.gateways:
             with machine.inside():
-                found += gateway.ask(domain).status != 200
+                found += gateway.request(domain).status != 200
         return found
 
     def set(self, record: Mapping[str, str], domain: str) -> None:

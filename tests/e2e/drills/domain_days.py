@@ -24,16 +24,16 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.records import register
 from smartgw.features.domains import proofs
 from smartgw.features.domains.lifecycle import DAY, ClaimState
-from smartgw.features.domains.prober import Claim, ProofProber, Seen
+from smartgw.features.domains.prober import Claim, ProofProber, CheckResult
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
-    ProofFault,
+    ProofFailure,
     ProofFinding,
     ProofVerdict,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
-from smartgw.features.domains.records import DomainClaim, Look
+from smartgw.features.domains.records import DomainClaim, ClusterCheck
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.desired import Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
@@ -57,8 +57,8 @@ RECORDS = {
         (dns.rdatatype.TXT, f'"{proofs.txt_value(TOKEN)}"'),
     )
 }
-UNCLEAR = ProofFinding(ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
-MISSED = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
+UNCLEAR = ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.NO_ANSWER)
+MISSED = ProofFinding(ProofVerdict.GONE, ProofFailure.NOT_FOUND)
 ALMOST = 6.99 * DAY
 """How long the proof has been missing for 1% of the domains."""
 
@@ -68,7 +68,7 @@ class Wire:
 
     def __init__(self, clock: FastClock) -> None:
         self.most = 0
-        self.asked = Counter[str]()
+        self.operation = Counter[str]()
         self._clock = clock
         self._last = deque[float]()
 
@@ -78,7 +78,7 @@ class Wire:
         """Replace the DNS exchange function with an in-memory response."""
         name, kind = question.question[0].name, question.question[0].rdtype
         if host == SERVER:
-            self.asked[name.to_text(omit_final_dot=True)] += 1
+            self.operation[name.to_text(omit_final_dot=True)] += 1
             self._last.append(self._clock.now)
             while self._last[0] <= self._clock.now - 1 + 1e-6:
                 self._last.popleft()
@@ -93,14 +93,14 @@ class Wire:
 class Silence:
     """A fake `ProofProber` that simulates unresponsive DNS."""
 
-    async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
-        await asyncio.sleep(len(DomainProof) * authority.SECONDS)
-        return Seen(DomainProof.TXT, UNCLEAR, "")
+    async def look(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
+        await asyncio.sleep(len(DomainProof) * authority.QUERY_TIMEOUT)
+        return CheckResult(DomainProof.TXT, UNCLEAR, "")
 
 
 def claims(count: int, *, failing: bool) -> list[Record]:
     """Return served domains for many apps. With `failing`, some have lost their proof."""
-    seen, missed = (Look(START, DomainProof.TXT, finding) for finding in (PROVEN, MISSED))
+    seen, missed = (ClusterCheck(START, DomainProof.TXT, finding) for finding in (PROVEN, MISSED))
     made: list[Record] = [register(app_id=f"app-{number}") for number in range(APPS)]
     for number in range(count):
         fails = failing and number % 100 == 99
@@ -124,16 +124,16 @@ def claims(count: int, *, failing: bool) -> list[Record]:
 async def day(clock: FastClock, prober: ProofProber, records: Sequence[Record]) -> FollowedStore:
     """Run a gateway's domain checks for a simulated day and return its store."""
     store = FollowedStore()
-    draft = Draft(store.desired)
+    draft = Draft(store.state)
     for revision, record in enumerate(records, 1):
-        draft.take(KeyValueEntry(key_of(record), encode(record), revision, START))
-    store.desired, difference = draft.done(len(records), "b")
+        draft.apply_entry(KeyValueEntry(key_of(record), encode(record), revision, START))
+    store.state, difference = draft.build(len(records), "b")
     began = clock.now
     watcher = DomainWatcher(
         store, prober, "eu", "gw-1", lambda: 1, lambda: START + clock.now - began
     )
     store.watchers = [watcher]
-    watcher.follow(store.desired, difference)
+    watcher.apply(store.state, difference)
     await asyncio.sleep(DAY)
     await watcher.stop()
     return store
@@ -141,7 +141,7 @@ async def day(clock: FastClock, prober: ProofProber, records: Sequence[Record]) 
 
 def found(store: FollowedStore) -> list[tuple[DomainClaim, int]]:
     """Return the claims of a store with their revisions."""
-    every = (store.desired.stored(key) for key in store.desired.records)
+    every = (store.state.stored(key) for key in store.state.records)
     return [
         (stored.record, stored.revision)
         for stored in every
@@ -154,14 +154,14 @@ def drill(count: int) -> bool:
     is_public_suffix("com")
     clock = FastClock()
     wire = Wire(clock)
-    asked = authority.Authority(Catalog, [(RESOLVER, 53)], lambda _: None)
+    asked = authority.NameServerClient(Catalog, [(RESOLVER, 53)], lambda _: None)
     answering = ProofProber(asked, lambda _: None, lambda: [BASE], lambda: Reserved.of([BASE], []))
     with mock.patch.object(authority, "_exchange", wire.exchange):
         records = claims(count, failing=False)
         store = clock.run_until_complete(day(clock, answering, records))
     written = sum(revision > len(records) for _, revision in found(store))
     print(
-        f"  a day: {len(wire.asked)} of {count} domains looked at, the name server asked "
+        f"  a day: {len(wire.operation)} of {count} domains looked at, the name server asked "
         f"{wire.most} times a second at most, {written} writes",
         flush=True,
     )
@@ -171,7 +171,7 @@ def drill(count: int) -> bool:
     moved = sum(not claim.served for claim, _ in found(store))
     clock.close()
     print(f"  a day without an answer: {moved} domains moved", flush=True)
-    good = len(wire.asked) == count and wire.most <= authority.RATE and not written and not moved
+    good = len(wire.operation) == count and wire.most <= authority.QUERIES_PER_SECOND and not written and not moved
     print(f"{count} domains: {'as they must' if good else 'NOT as they must'}")
     return good
 

@@ -21,25 +21,25 @@ from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.queries import get_app, name_holder
 from smartgw.features.domains.api import DomainWrite
-from smartgw.features.domains.prober import Claim, ProofProber, Seen
+from smartgw.features.domains.prober import Claim, ProofProber, CheckResult
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
-    ProofFault,
+    ProofFailure,
     ProofFinding,
     ProofVerdict,
 )
 from smartgw.features.domains.records import get_claim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.state.desired import Desired, StateDifference
-from tests.support.api.fakes import FakeGateway, api_of
+from smartgw.state.desired import ConfigState, StateDiff
+from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.servers import Nats
 from tests.support.state_stores import Gateways, OneGateway, until
 
 AT_ONCE = 10
 """The number of concurrent scenarios, which is high enough for writes to interleave."""
-GONE = ProofFinding(ProofVerdict.GONE, ProofFault.NOTHING_THERE)
+GONE = ProofFinding(ProofVerdict.GONE, ProofFailure.NOT_FOUND)
 OPERATOR = Caller(Role.SERVICE, "operator", "drill", "drill")
 
 
@@ -49,9 +49,9 @@ class Table:
 
     tokens: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
 
-    async def look(self, claim: Claim, only: DomainProof | None = None) -> Seen:
+    async def look(self, claim: Claim, only: DomainProof | None = None) -> CheckResult:
         there = claim.token in self.tokens[claim.domain]
-        return Seen(DomainProof.TXT, PROVEN if there else GONE, "example.com")
+        return CheckResult(DomainProof.TXT, PROVEN if there else GONE, "example.com")
 
 
 class Side:
@@ -63,13 +63,13 @@ class Side:
         self.heirs: set[str] = set()
         self.reached: list[str] = []
         gateway.follow = self._follow
-        fake = FakeGateway(durable=gateway.store, domains=self.watcher)
+        fake = FakeGateway(store=gateway.store, domains=self.watcher)
         self._does = {
-            operation.name: do for operation, do in api_of(fake)[0].operations(internal=True)
+            operation.name: do for operation, do in make_fake_api(fake)[0].operations(internal=True)
         }
 
-    def _follow(self, desired: Desired, difference: StateDifference) -> None:
-        self.watcher.follow(desired, difference)
+    def _follow(self, desired: ConfigState, difference: StateDiff) -> None:
+        self.watcher.apply(desired, difference)
         for app_id in self.heirs:
             if (app := get_app(desired, app_id)) is not None and app.tenant == "heir":
                 self.reached += [app_id] * (name_holder(desired, domain_of(app_id)) == app_id)
@@ -100,7 +100,7 @@ class Lives:
         """Claim a domain and return its token."""
         status, claim = await side.ask("put_domain", app_id, domain, DomainWrite(mapped=mapped))
         assert status in (200, 201), (status, claim)
-        found = get_claim(side.store.desired, domain, app_id)
+        found = get_claim(side.store.state, domain, app_id)
         assert found is not None
         return found.token
 
@@ -127,8 +127,8 @@ class Lives:
             print(f"  {domain}: {statuses}", flush=True)
             return False
         winner = apps[statuses.index(200)]
-        await until(lambda: all(name_holder(s.store.desired, domain) == winner for s in self.sides))
-        claims = (get_claim(self.sides[0].store.desired, domain, app_id) for app_id in apps)
+        await until(lambda: all(name_holder(s.store.state, domain) == winner for s in self.sides))
+        claims = (get_claim(self.sides[0].store.state, domain, app_id) for app_id in apps)
         return [claim is not None and claim.served for claim in claims].count(True) == 1
 
     async def inherit(self, number: int) -> bool:
@@ -144,7 +144,7 @@ class Lives:
         assert (await second.ask("put_app", app_id, body=AppWrite(tenant="heir")))[0] == 201
         await self.claim(second, app_id, domain)
         _, claim = await second.ask("check_domain", app_id, domain)
-        await until(lambda: first.store.desired.revision >= second.store.desired.revision)
+        await until(lambda: first.store.state.revision >= second.store.state.revision)
         for side in self.sides:
             side.heirs.discard(app_id)
         return not claim["served"] and not any(app_id in side.reached for side in self.sides)

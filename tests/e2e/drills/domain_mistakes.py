@@ -11,10 +11,10 @@ import sys
 from collections.abc import Sequence
 from ipaddress import ip_network
 
-from smartgw.features.domains.prober import Seen
-from smartgw.features.domains.proofs import PROVEN, ProofFault
+from smartgw.features.domains.prober import CheckResult
+from smartgw.features.domains.proofs import PROVEN, ProofFailure
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_hosts.protocol.addresses import public
+from smartgw_hosts.protocol.addresses import check_public_ip
 from tests.e2e.drills.customers_dns import CUSTOMERS, OTHER_ZONE, ZONE, CustomersDns, RecursiveDns
 from tests.e2e.drills.networks import Network
 from tests.support.dns.zones import zone
@@ -39,7 +39,7 @@ class Customer(Tenant):
         self._there: dict[CustomersDns, Records] = {server: {} for server in servers}
 
     def judge(self, address: str) -> str | None:
-        return public(address, networks=[ip_network(Network.addresses)])
+        return check_public_ip(address, networks=[ip_network(Network.addresses)])
 
     def catalog(self) -> Catalog:
         return Catalog.of([zone("* A 198.51.100.7\n", f"{BASE}.")])
@@ -51,7 +51,7 @@ class Customer(Tenant):
                 server.change(self._there[server], self.records, self._zone)
                 self._there[server] = dict(self.records)
 
-    async def look(self) -> Seen:
+    async def look(self) -> CheckResult:
         self.publish()
         return await super().look()
 
@@ -60,7 +60,7 @@ async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> b
     """Make each mistake and return whether all were diagnosed and fixed."""
     good = 0
 
-    async def mended(what: str, tenant: Customer, first: Seen, reason: ProofFault) -> int:
+    async def mended(what: str, tenant: Customer, first: CheckResult, reason: ProofFailure) -> int:
         after = (await tenant.look()).finding
         passed = first.finding.reason is reason and after == PROVEN
         print(f"  {what}: {first.finding.reason}, then {after.reason or after.verdict}", flush=True)
@@ -79,14 +79,14 @@ async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> b
     tenant.records = {(tenant.claim.domain, "AAAA"): "2001:db8::1"}
     first = await tenant.look()
     tenant.obey(first)
-    good += await mended("an old AAAA record", tenant, first, ProofFault.NO_CNAME)
+    good += await mended("an old AAAA record", tenant, first, ProofFailure.NO_CNAME)
 
     tenant = Customer(f"behind.{ZONE}", resolver, servers)
     tenant.records = txt(tenant)
     tenant.behind = servers[1:]
     first = await tenant.look()
     tenant.behind = ()
-    good += await mended("a name server behind", tenant, first, ProofFault.NOT_EVERYWHERE)
+    good += await mended("a name server behind", tenant, first, ProofFailure.NOT_PROPAGATED)
 
     # The resolver has not yet cached whether this zone is signed.
     servers[0].change({}, {(OTHER_ZONE, "DS"): WRONG_DS}, ".")
@@ -95,7 +95,7 @@ async def drill(servers: Sequence[CustomersDns], resolver: tuple[str, int]) -> b
     first = await tenant.look()
     servers[0].change({(OTHER_ZONE, "DS"): WRONG_DS}, {}, ".")
     await asyncio.sleep(BOGUS)
-    good += await mended("signatures by another key", tenant, first, ProofFault.DNSSEC_BOGUS)
+    good += await mended("signatures by another key", tenant, first, ProofFailure.DNSSEC_BOGUS)
     wanted = len(MISTAKES) + 3
     print(f"{good} of {wanted} mistakes named by the first look, and mended by its hint")
     return good == wanted

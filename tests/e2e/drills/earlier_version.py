@@ -18,9 +18,9 @@ from pathlib import Path
 from smartgw.state import jetstream
 from tests.e2e.drills.machine import cpu
 from tests.e2e.drills.many_apps import fill
-from tests.support.config_changes import apply, call, own, reported, said, saying
+from tests.support.config_changes import apply, call, with_own_folders, gateway_reports, fetch_text, respond_with
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.jetstream_api import ask
+from tests.support.jetstream_api import jetstream_request
 from tests.support.legacy_settings import command_for
 from tests.support.paths import REPO
 from tests.support.servers import Nats
@@ -37,7 +37,7 @@ class Released(Gateway):
     """A gateway that runs the code in `source`."""
 
     def __init__(self, cluster: Cluster, source: Path, folder: Path, name: str) -> None:
-        settings = dict(own(folder, name, {"state": {"resync_interval": 3600}}))
+        settings = dict(with_own_folders(folder, name, {"state": {"resync_interval": 3600}}))
         del settings["plugins"]
         super().__init__(cluster, settings)
         self._source = source
@@ -79,24 +79,24 @@ def beside(folder: Path, _: int) -> tuple[str, bool]:
         (old,) = cluster.start(Released(cluster, checked_out(WITHOUT_RULES, folder), folder, "old"))
         (new,) = cluster.start(Released(cluster, REPO, folder, "new"))
         served, shut = cluster.host().app, cluster.host().app
-        wait_until(lambda: "old" in reported(new))
+        wait_until(lambda: "old" in gateway_reports(new))
         call(old, "PUT", f"/api/v3/apps/{served}", {"label": "served"}, 201)
         apps = {shut: {"state": "suspended"}, served: {"label": "served", "limit": 999}}
         acked = apply(new, apps=apps)["acked"]
         errors = [
             call(new, "PUT", f"/api/v3/apps/{served}", {"callers": ["keys"]}, 409),
-            call(new, "PUT", f"/api/v3/apps/{served}/rules", saying("no"), 409),
-            call(new, "PUT", "/api/v3/plugins", saying("no"), 409),
+            call(new, "PUT", f"/api/v3/apps/{served}/rules", respond_with("no"), 409),
+            call(new, "PUT", "/api/v3/plugins", respond_with("no"), 409),
             apply(new, 409, apps={shut: {"exposure": "internal"}, served: {}}),
         ]
         named = sum(
             one["reason"] == "gateway_too_old" and "c1/old" in one["message"] for one in errors
         )
-        vanished = sum(said(one, "served") in ("404", "503") for one in (old, new))
-        opened = sum(said(one, shut) != "503" for one in (old, new))
+        vanished = sum(fetch_text(one, "served") in ("404", "503") for one in (old, new))
+        opened = sum(fetch_text(one, shut) != "503" for one in (old, new))
         old.terminate()
-        wait_until(lambda: "old" not in reported(new))
-        apply(new, rules={served: saying("upgraded")})
+        wait_until(lambda: "old" not in gateway_reports(new))
+        apply(new, rules={served: respond_with("upgraded")})
     return (
         f"{vanished} apps vanished, {opened} opened, {len(acked)} of 2 gateways acknowledged; "
         f"{named} of {len(errors)} unreadable writes were 409 with the older gateway's name"
@@ -108,7 +108,7 @@ def cost(folder: Path, apps: int) -> tuple[str, bool]:
     with ExitStack() as stack:
         for age, source in (("old", checked_out(WITHOUT_CHANGES, folder)), ("new", REPO)):
             cluster = stack.enter_context(own_bus())
-            ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
+            jetstream_request(cluster.nats, *jetstream.create_bucket_request(BUCKET, 1))
             fill(cluster, iter(many(apps)))
             for role in ("writer", "other"):
                 gateways.append(Released(cluster, source, folder, f"{age}-{role}"))

@@ -117,7 +117,7 @@ server {{
     parent = os.getpid()
     nginx = subprocess.Popen(nginx_command(made.folder, http), preexec_fn=lambda: die_with(parent))
     try:
-        wait_until(lambda: listens(port), what="nginx")
+        wait_until(lambda: listens(port), description="nginx")
         theirs = failed(program, made, port)
         ours = failed(program, made, made.port)
     finally:

@@ -24,8 +24,8 @@ from pathlib import Path
 
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, Host
-from tests.support.generations import end
-from tests.support.raw_http import BadAnswer
+from tests.support.generations import signal_and_wait
+from tests.support.raw_http import InvalidResponse
 from tests.support.servers import free_port
 from tests.support.state_stores import BUCKET
 
@@ -101,7 +101,7 @@ class Day:
         if told:
             host.stop()
         else:
-            cluster.beating.discard(host)
+            cluster.heartbeating.discard(host)
             host.upstream.close()
         cluster.hosts.remove(host)
         # Roughly the startup time of a small program.
@@ -113,7 +113,7 @@ class Day:
     def _restart(self) -> None:
         """Remove a gateway from the simulated load balancer and restart it gracefully."""
         gateway = self._up.pop(0)
-        end(gateway)
+        signal_and_wait(gateway)
         gateway.start()
         self._up.append(gateway)
         self.counts["gateways restarted"] += 1
@@ -133,8 +133,8 @@ class Day:
         self._ask(f"{name}.{random.choice((BASE_DOMAIN, 'example.com'))}", target)
 
     def _ask(self, hostname: str, target: str) -> int:
-        with suppress(OSError, BadAnswer):
-            return random.choice(self._up[:3]).ask(hostname, target).status
+        with suppress(OSError, InvalidResponse):
+            return random.choice(self._up[:3]).request(hostname, target).status
         return 0
 
     # ---- reported problems ----

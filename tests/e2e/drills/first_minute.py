@@ -19,7 +19,7 @@ from itertools import product
 from pathlib import Path
 
 from tests.e2e.drills.ready import MOST_SECONDS
-from tests.support.demo import ask
+from tests.support.demo import demo_request
 from tests.support.paths import REPO
 
 MOST_FIRST_SECONDS = 60.0
@@ -49,7 +49,7 @@ def _until_ready(clone: Path, environment: dict[str, str]) -> float:
             assert "READY\n" in demo.stdout  # reads the output up to that line
             seconds = time.monotonic() - begun
             facts = json.loads((clone / ".demo/demo.json").read_text())
-            assert ask(facts, "/counter", "POST")[0] == 200
+            assert demo_request(facts, "/counter", "POST")[0] == 200
         finally:
             demo.send_signal(signal.SIGINT)
     return seconds

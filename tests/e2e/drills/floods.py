@@ -144,7 +144,7 @@ def right_again(cluster: Cluster, gateway: Gateway, hosts: Sequence[Host]) -> fl
         return all(states.get(name, {}).get("state") == "healthy" for name in names)
 
     wait_until(right, 4 * HEARTBEAT, "a pool that is right")
-    wait_until(lambda: gateway.ask(new.hostname).status == 200, 2.0, "a route to a new host")
+    wait_until(lambda: gateway.request(new.hostname).status == 200, 2.0, "a route to a new host")
     return time.monotonic() - start
 
 

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from tests.bench.proxies import wheel_program
 from tests.support.gateway import wait_until
 from tests.support.rules_clusters import FAR, Ruled, explained
@@ -42,7 +42,7 @@ class Site(NamedTuple):
 def sites_of(folder: Path, clusters: Ruled) -> list[Site]:
     """Write four certificates: valid, wrong name, expired, and signed by an unknown CA."""
     now = time.time()
-    stranger = new_authority("a stranger", FAR, now)
+    stranger = new_local_ca("a stranger", FAR, now)
     certificates = {
         "good": clusters.authority.sign([FAR], now),
         "name": clusters.authority.sign([f"other.{FAR}"], now),
@@ -108,9 +108,9 @@ def main() -> int:
                 for site in sites:
                     hostname = clusters.sent_to({"urls": [f"https://{site.host}:{site.port}/v1"]})
                     if site.name == "good":
-                        wait_until(lambda at=hostname: gateway.ask(at).status == 200, what="start")  # type: ignore[misc]
+                        wait_until(lambda at=hostname: gateway.request(at).status == 200, description="start")  # type: ignore[misc]
                     for number in range(REQUESTS if site.name == "good" else 1):
-                        answer = gateway.ask(hostname, f"/{number}%2F?", ("GET", "PUT")[number % 2])
+                        answer = gateway.request(hostname, f"/{number}%2F?", ("GET", "PUT")[number % 2])
                         good = (answer.status, answer.body) == (200, f"/v1/{number}%2F?".encode())
                         refused = answer.status == 502 and site.name != "good"
                         right, wrong = right + (good or refused), wrong + (not good and not refused)

@@ -236,7 +236,7 @@ def with_sdk(stage: Stage, app: str, host_id: str) -> Program:
         "GATEWAY": f"http://{cluster['internal']}",
     }
     program, _ = stage.start(SDK, beside.folder / app, variables)
-    wait_until(lambda: beside.state(host_id) == "healthy", what=program.printed)
+    wait_until(lambda: beside.state(host_id) == "healthy", description=program.printed)
     return program
 
 

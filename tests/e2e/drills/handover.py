@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.support.gateway import Cluster, Gateway, Host
-from tests.support.generations import Activated, Successor, clean, end, exit_code, handing_over
+from tests.support.generations import SocketActivatedGateway, Successor, clean_up_gateways, signal_and_wait, exit_code, gateway_with_handover
 from tests.support.servers import die_with, free_port
 
 GRACE_SECONDS = 30.0
@@ -84,14 +84,14 @@ def drill(args: argparse.Namespace) -> dict[str, Any]:
     load = None
     try:
         if args.restart:
-            generations.append(Activated(cluster, changes).start())
+            generations.append(SocketActivatedGateway(cluster, changes).start())
         else:
-            generations.append(handing_over(cluster, changes))
+            generations.append(gateway_with_handover(cluster, changes))
         host = Host(cluster, cluster.new_host_id(), [cluster.new_app()])
         load = start_load(generations[0], host, args)
         cluster.gateways = [generations[0]]
         cluster.hosts.append(host)
-        cluster.beating.add(host)
+        cluster.heartbeating.add(host)
         host.publish()
         cluster.wait_healthy(host)
         load.tell()
@@ -103,7 +103,7 @@ def drill(args: argparse.Namespace) -> dict[str, Any]:
             while load.now.get("opened", 0) < due and following.is_alive():
                 time.sleep(0.02)
             if args.restart:
-                assert end(generations[0], within=GRACE_SECONDS) == 0
+                assert signal_and_wait(generations[0], timeout=GRACE_SECONDS) == 0
                 generations[0].start()
             else:
                 generations.append(Successor(generations[-1]).start())
@@ -121,7 +121,7 @@ def drill(args: argparse.Namespace) -> dict[str, Any]:
             load.process.kill()
             load.process.communicate()
         cluster.gateways = []
-        clean(*reversed(generations))
+        clean_up_gateways(*reversed(generations))
         cluster.stop()
 
 

@@ -62,7 +62,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             healthy = args.hosts + len(paced.hosts)
             wait_until(
                 lambda: metrics(gateway)['smartgw_hosts{state="healthy"}'] == healthy,
-                what=f"{healthy} healthy hosts",
+                description=f"{healthy} healthy hosts",
             )
             now = metrics(gateway)
             refused = sum(

@@ -201,7 +201,7 @@ def exchange(client: Downstream, frames: bytes, want: Want) -> tuple[bool, bool]
         client.buffer.clear()  # the client also records all received data
         if client.readable(left):
             client.receive()
-        came = [*cut(client.got)]
+        came = [*cut(client.received)]
         good = any(kind == HEADERS and payload[:1] == b"\x88" for kind, payload in came)
         refused = any(kind in (HEADERS, RST_STREAM) for kind, _ in came)
         gone = bool(client.ended) or any(kind == GOAWAY for kind, _ in came)

@@ -29,7 +29,7 @@ from tests.e2e.drills.clients import addresses
 from tests.e2e.drills.machine import MIB, cpu, many_files, resident
 from tests.support.dns.resolvers import Resolver, missing
 from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
-from tests.support.raw_http import BadAnswer
+from tests.support.raw_http import InvalidResponse
 from tests.support.servers import PATIENCE, Nats
 from tests.support.tls import TlsDownstream, authority, serving_https, trusting, write_certificate
 from tests.support.upstreams import Connection, Request, each
@@ -99,8 +99,8 @@ def _visited(cluster: Cluster, port: int, root: str, change: Callable[[int], Non
     def served(client: TlsDownstream) -> bool:
         try:
             client.send(request)
-            return client.answer().status == 200
-        except (OSError, BadAnswer):
+            return client.read_response().status == 200
+        except (OSError, InvalidResponse):
             return False
 
     swapping = threading.Thread(target=swap)
@@ -234,8 +234,8 @@ def idle(cluster: Cluster, folder: Path) -> bool:
             )
             kept.append(client)
             client.send(f"GET /{size} HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-            assert len(client.answer().body) == size
-            client.got.clear()
+            assert len(client.read_response().body) == size
+            client.received.clear()
         time.sleep(1.0)
         return gateway.rss()
 

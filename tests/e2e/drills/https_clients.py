@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.browser import Firefox
-from tests.support.demo_page import DemoHost, use
+from tests.support.demo_page import DemoHost, exercise_demo_page
 from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Cluster, wait_until
 from tests.support.paths import DATA_DIR
 from tests.support.tls import authority, serving_https, write_certificate
@@ -35,7 +35,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DemoHost, i
         app = cluster.new_app("shop")
         with DemoHost(cluster, cluster.new_host_id(), app, gateway) as host:
             wait_until(lambda: gateway.state(host.host_id) == "healthy")
-            gateway.in_table()
+            gateway.wait_for_routing_table()
             yield host, port
     finally:
         cluster.stop()
@@ -50,7 +50,7 @@ async def test_firefox(site: tuple[DemoHost, int]) -> None:
         pytest.skip(str(error))
     with browser:
         async with browser.page(f"https://{host.app}.{BROWSER_DOMAIN}:{port}/") as page:
-            await use(page, host)
+            await exercise_demo_page(page, host)
             hop = "performance.getEntriesByType('navigation')[0].nextHopProtocol"
             assert await page.evaluate(hop) == "h2"
 

@@ -101,7 +101,7 @@ class Attackers:
                 # A client that does not read soon hits backpressure, which would stop the flood.
                 while client.readable(0) and client.receive():
                     client.buffer.clear()
-                    client.got.clear()
+                    client.received.clear()
                 if client.ended:
                     return
 

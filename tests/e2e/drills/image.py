@@ -24,7 +24,7 @@ from typing import Any
 from infra.release import artifacts
 from smartgw.base.build import record
 from tests.support.gateway import Cluster, Gateway
-from tests.support.generations import QUICK, end, restore
+from tests.support.generations import FAST_SHUTDOWN, signal_and_wait, restore
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
@@ -114,7 +114,7 @@ class Contained(Gateway):
         self._data = Path(tempfile.mkdtemp(dir=cluster.nats.folder))
         state = {"dir": str(self._data / "state"), "bucket": BUCKET}
         self.https_port, https = serving_https(self._data)
-        super().__init__(cluster, {**QUICK, **https, "state": state})
+        super().__init__(cluster, {**FAST_SHUTDOWN, **https, "state": state})
         for folder in (self.folder, cluster.nats.folder):
             folder.chmod(0o755)
         self.use(root, image)
@@ -167,7 +167,7 @@ def recorded(root: Path, image: dict[str, Any]) -> int:
     """Print the image's source and component metadata. Return 0 if complete and correct."""
     verify = ("/opt/smartgw/bin/smartgw", "version", "--verify", "--json")
     same = (
-        json.loads(artifacts.call("chroot", root, *verify))["source"] == record.of_source().digest
+        json.loads(artifacts.call("chroot", root, *verify))["source"] == record.from_source().digest
     )
     components = json.loads((root / artifacts.COMPONENTS).read_bytes())["components"]
     licensed = sum(bool(component["licenses"]) for component in components)
@@ -205,7 +205,7 @@ class Visits:
 
     def _run(self, hostname: str, ready: Sequence[Gateway]) -> None:
         while not self._over.wait(0.02):
-            self.statuses[ready[-1].ask(hostname).status] += 1
+            self.statuses[ready[-1].request(hostname).status] += 1
 
     def stop(self) -> None:
         """Stop after the last request has completed."""
@@ -227,7 +227,7 @@ def upgraded(before: tuple[Path, dict[str, Any]], after: tuple[Path, dict[str, A
             for _ in range(2):
                 gateway = ready.pop(0)
                 assert isinstance(gateway, Contained)
-                end(gateway)
+                signal_and_wait(gateway)
                 gateway.use(*image)
                 gateway.start()
                 ready.append(gateway)
@@ -251,9 +251,9 @@ def serves(root: Path, image: dict[str, Any]) -> int:
         host = cluster.host()
         with TlsDownstream(("127.0.0.1", gateway.https_port), host.hostname) as client:
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            status, healthy = client.answer().status, gateway.is_healthy()
+            status, healthy = client.read_response().status, gateway.is_healthy()
         compiled = json.loads(gateway.internal("/api/v3/status")[1])["gateway"]["compiled"]
-        code = end(gateway)
+        code = signal_and_wait(gateway)
         sick = gateway.is_healthy()
     finally:
         cluster.stop()

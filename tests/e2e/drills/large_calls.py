@@ -25,9 +25,9 @@ from tests.bench.proxies import PLUGGED
 from tests.bench.rig import Cores, Rig, on_core
 from tests.e2e.drills.budgets import main
 from tests.support.api.services import reason
-from tests.support.budget_gateway import CHAT, Metered
+from tests.support.budget_gateway import CHAT, BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, Gateway
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.upstreams import Connection, Request, each
 
 MIB = 1 << 20
@@ -46,16 +46,16 @@ def embeddings(folder: Path) -> tuple[str, bool]:
         connection.reply(sent)
 
     right = 0
-    with Metered(folder) as metered:
+    with BudgetGateway(folder) as metered:
         host = metered.app(each(serve))
-        metered.logged(metered.call(host, {"input": "a"}, "/v1/embeddings"))
+        metered.log_entries_for(metered.call(host, {"input": "a"}, "/v1/embeddings"))
         grown = _growth(metered.gateway)
         for place in range(3):
             members = [b'"data": ' + half, b'"more": ' + half]
             members.insert(place, _USAGE)
             sent = b"{%b}" % b", ".join(members)
             answer = metered.call(host, {"input": "a"}, "/v1/embeddings")
-            right += answer.body == sent and metered.logged(answer)[0]["units"] == 8
+            right += answer.body == sent and metered.log_entries_for(answer)[0]["units"] == 8
         most = grown()
     return f"{right} of 3 right, memory grew by {most:.1f} MiB", right == 3 and most < 2
 
@@ -68,7 +68,7 @@ def prompts(folder: Path) -> tuple[str, bool]:
         same.append(connection.take(int(request.one("content-length"))) == body)
         connection.reply()
 
-    with Metered(folder) as metered, ThreadPoolExecutor(200) as pool:
+    with BudgetGateway(folder) as metered, ThreadPoolExecutor(200) as pool:
         host, hostname = metered.cluster.host(each(serve)), f"acme.{BASE_DOMAIN}"
         models = {"models": {"m": [{"id": "one", "app": host.app}]}}
         metered.put("acme", catalog=models, budget={"app": None, "caller": None})
@@ -126,14 +126,14 @@ def _prompt(size: int) -> bytes:
     return b'{"max_tokens": 5, "messages": [{"content": "%b"}], "model": "m"}' % text
 
 
-def _post(port: int, hostname: str, body: bytes, *fields: str, source: str = "") -> Answer:
+def _post(port: int, hostname: str, body: bytes, *fields: str, source: str = "") -> RawResponse:
     """Send a call without copying its body. It may be rejected before it is fully sent."""
     lines = [f"POST {CHAT} HTTP/1.1", f"Host: {hostname}", f"Content-Length: {len(body)}", *fields]
     with Downstream(("127.0.0.1", port), timeout=120, source=source) as client:
         client.send("\r\n".join(lines).encode(), b"\r\n\r\n")
         with suppress(ConnectionError):
             client.socket.sendall(body)
-        return client.answer("POST")
+        return client.read_response("POST")
 
 
 def _growth(gateway: Gateway) -> Callable[[], float]:

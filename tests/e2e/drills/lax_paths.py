@@ -116,7 +116,7 @@ def main(count: int = 10_000) -> int:
 def status_of(client: Downstream, hostname: str, path: str) -> int:
     """Return the status of a GET."""
     client.send(f"GET {path} HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-    return client.answer("GET").status
+    return client.read_response("GET").status
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from smartgw.base.vault import Vault
+from smartgw.base.vault import Encryptor
 from smartgw.features.apps.records import register
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state import jetstream
@@ -27,7 +27,7 @@ from smartgw_hosts import keyfile
 from tests.e2e.drills.machine import alone, cpu, many_files
 from tests.e2e.drills.many_apps import fill
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
-from tests.support.jetstream_api import ask
+from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
 from tests.support.tls import TlsDownstream, authority, trusting, write_certificate
@@ -44,7 +44,7 @@ def name_of(number: int) -> str:
     return f"www.customer-{number}.test"
 
 
-def records(count: int, vault: Vault) -> Iterator[tuple[str, bytes]]:
+def records(count: int, vault: Encryptor) -> Iterator[tuple[str, bytes]]:
     """Yield stored certificate records. The unused ones share a single chain and key."""
     now = int(time.time())
     for number in range(count):
@@ -65,17 +65,17 @@ def records(count: int, vault: Vault) -> Iterator[tuple[str, bytes]]:
         yield certificate_key(name), record.encode()
 
 
-def fill_certificates(cluster: Cluster, count: int, vault: Vault) -> int:
+def fill_certificates(cluster: Cluster, count: int, vault: Encryptor) -> int:
     """Write the certificates to their bucket and return the size of one record."""
     size = 0
-    ask(cluster.nats, *jetstream.create_question(CERTIFICATES, 1, BucketKind.CERTS))
+    jetstream_request(cluster.nats, *jetstream.create_bucket_request(CERTIFICATES, 1, BucketKind.CERTS))
 
     def there() -> int:
-        found = ask(cluster.nats, jetstream.bucket_question(CERTIFICATES))
+        found = jetstream_request(cluster.nats, jetstream.bucket_info_subject(CERTIFICATES))
         return int(found["state"]["messages"])
 
     for number, (key, value) in enumerate(records(count, vault), 1):
-        cluster.bus.publish(jetstream.subject(CERTIFICATES, key), value)
+        cluster.publisher.publish(jetstream.subject(CERTIFICATES, key), value)
         size = len(value)
         if number % _CHUNK == 0 or number == count:
             wait_until(lambda number=number: there() >= number)  # type: ignore[misc]
@@ -134,7 +134,7 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
         return gateway, work
 
     try:
-        ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
+        jetstream_request(cluster.nats, *jetstream.create_bucket_request(BUCKET, 1))
         fill(cluster, (register(app_id=f"a{n}", hostnames=[name_of(n)]) for n in range(apps)))
         ready: dict[str, list[float]] = {"without": [], "with": []}
         for number in range(STARTS + 1):
@@ -143,7 +143,7 @@ def drill(count: int, apps: int, folder: Path) -> tuple[str, bool]:
             time.sleep(SETTLED)
             before = gateway.rss()
             gateway.stop()
-        size = fill_certificates(cluster, count, Vault([keyfile.load(seed)]))
+        size = fill_certificates(cluster, count, Encryptor([keyfile.load(seed)]))
         print(f"{count} certificates of {size} bytes are in the state", flush=True)
         for number in range(STARTS + 1):
             gateway, work = start("with", {}, number)

@@ -14,11 +14,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from smartgw.base.client_ip import caller_of
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import SHARED, Table
-from tests.support.concurrent_requests import at_once
+from smartgw.proxy.limits.table import MAX_OVERFLOW_WINDOWS, Table
+from tests.support.concurrent_requests import send_concurrently
 from tests.support.gateway import Cluster
 from tests.support.lua_limiter import Script, compare
 from tests.support.servers import Valkey
@@ -56,7 +56,7 @@ def callers(scale: float) -> tuple[str, bool]:
             gateways = [cluster.gateway(changes) for _ in range(3)]
             host = cluster.host()
             found = [
-                at_once(gateways, host, f"X-Forwarded-For: 198.51.100.{number}", 50, 14)
+                send_concurrently(gateways, host, f"X-Forwarded-For: 198.51.100.{number}", 50, 14)
                 for number in range(times)
             ]
     finally:
@@ -90,10 +90,10 @@ def flood(scale: float) -> tuple[str, bool]:
     for number in range(count):
         # Stay within 50 s so that no window expires.
         now = number * 50 * SECOND // count
-        key = ("app", "shop", caller_of(next(source)))
+        key = ("app", "shop", client_ip_key(next(source)))
         refused += table.find(key, now).charge(now, 1, LIMIT, table.span) > 0
         if number % 100_000 == 0:
-            table.tidy(now)
+            table.evict_idle(now)
     each = (time.perf_counter() - start) / count * 1e6
     grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
     busy = table.find("busy", 50 * SECOND).charge(50 * SECOND, 1, LIMIT, table.span) > 0
@@ -103,7 +103,7 @@ def flood(scale: float) -> tuple[str, bool]:
         f"{count} callers: {len(table)} windows, +{grown:.0f} MiB, {each:.1f} us each, busy caller "
         f"{'still refused' if busy else 'BEGAN ANEW'}, {refused - own} refused beside one /48"
     )
-    return figure, busy and len(table) <= CAPACITY + SHARED and grown < 200
+    return figure, busy and len(table) <= CAPACITY + MAX_OVERFLOW_WINDOWS and grown < 200
 
 
 DRILLS: dict[str, Callable[[float], tuple[str, bool]]] = {

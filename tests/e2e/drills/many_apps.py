@@ -19,8 +19,8 @@ from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.machine import MIB, alone, change, cpu, many_files, metrics, unharmed
 from tests.e2e.drills.paced import Paced, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.jetstream_api import ask, messages, restored_from_backup
-from tests.support.raw_http import BadAnswer
+from tests.support.jetstream_api import jetstream_request, count_messages, restored_from_backup
+from tests.support.raw_http import InvalidResponse
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 
@@ -42,13 +42,13 @@ def apps(count: int, hostnames: int) -> Iterator[App]:
 
 def fill(cluster: Cluster, records: Iterator[App]) -> None:
     """Write records to the bucket, no faster than NATS can store them."""
-    written = messages(cluster.nats)
+    written = count_messages(cluster.nats)
     for record in records:
-        cluster.bus.publish(jetstream.subject(BUCKET, key_of(record)), encode(record))
+        cluster.publisher.publish(jetstream.subject(BUCKET, key_of(record)), encode(record))
         written += 1
         if written % _CHUNK == 0:
-            wait_until(lambda written=written: messages(cluster.nats) >= written)  # type: ignore[misc]
-    wait_until(lambda: messages(cluster.nats) >= written, what="all of it in the bucket")
+            wait_until(lambda written=written: count_messages(cluster.nats) >= written)  # type: ignore[misc]
+    wait_until(lambda: count_messages(cluster.nats) >= written, description="all of it in the bucket")
 
 
 class Asked:
@@ -63,8 +63,8 @@ class Asked:
         lines = ("GET / HTTP/1.1", f"Host: {hostname}", "Accept: application/json", "", "")
         try:
             self._client.send("\r\n".join(lines).encode())
-            return b"app_suspended" in self._client.answer("GET").body
-        except (BadAnswer, OSError):  # the idle connection was closed
+            return b"app_suspended" in self._client.read_response("GET").body
+        except (InvalidResponse, OSError):  # the idle connection was closed
             self._client = self._gateway.downstream()
             return self.suspended(hostname)
 
@@ -91,7 +91,7 @@ def single_changes(
             state="suspended",
         )
         at = time.monotonic()
-        cluster.bus.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
+        cluster.publisher.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
         asked.wait(app.hostnames[3])
         slowest = max(slowest, time.monotonic() - at)
         time.sleep(_BETWEEN)
@@ -110,7 +110,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
         # being measured.
         with Gateway(cluster, _changes(args, bucket=None)) as small:
             before_rss = small.rss()
-        ask(cluster.nats, *jetstream.create_question(BUCKET, 1))
+        jetstream_request(cluster.nats, *jetstream.create_bucket_request(BUCKET, 1))
         began = time.monotonic()
         fill(cluster, apps(args.apps, args.hostnames))
         print(f"filled in {time.monotonic() - began:.1f} s", flush=True)
@@ -128,7 +128,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             paced = Paced(cluster, gateway, rate=args.rate)
             for host in paced.hosts:
                 record = register(app_id=host.app)
-                cluster.bus.publish(jetstream.subject(BUCKET, key_of(record)), encode(record))
+                cluster.publisher.publish(jetstream.subject(BUCKET, key_of(record)), encode(record))
             time.sleep(2.0)
             quiet = paced.during(args.seconds)
             print(f"quiet: {quiet}", flush=True)
@@ -172,8 +172,8 @@ def reading(gateway: Gateway, paced: Paced, within: float) -> Phase:
         sweeps = metrics(gateway)["smartgw_state_resyncs_total"]
         wait_until(
             lambda sweeps=sweeps: metrics(gateway)["smartgw_state_resyncs_total"] > sweeps,  # type: ignore[misc]
-            within=2 * within + 60,
-            what="the whole read",
+            timeout=2 * within + 60,
+            description="the whole read",
         )
     return paced.phase()
 
@@ -189,7 +189,7 @@ def burst(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked, count:
             hostnames=[f"burst.customer-{number}.example"],
             state="suspended",
         )
-        cluster.bus.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
+        cluster.publisher.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
         last = app.hostnames[0]
     began = time.monotonic()
     asked.wait(last, within=60.0)
@@ -206,7 +206,7 @@ def restored(cluster: Cluster, gateway: Gateway, paced: Paced, asked: Asked) -> 
     hostname = f"app-0.{BASE_DOMAIN}"
     app = register(app_id="app-0")
     with restored_from_backup(cluster.nats, BUCKET):
-        cluster.bus.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
+        cluster.publisher.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
         asked.wait(hostname, suspended=False)
         paced.phase()
         changed = metrics(gateway)["smartgw_state_changes_total"]

@@ -23,7 +23,7 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 
-from tests.support.budget_gateway import CHAT, Metered, model
+from tests.support.budget_gateway import CHAT, BudgetGateway, model
 from tests.support.gateway import BASE_DOMAIN, Host, Sidecar, wait_until
 from tests.support.paths import DATA_DIR
 from tests.support.servers import die_with, free_port
@@ -49,13 +49,13 @@ def install(folder: Path, *packages: str) -> dict[str, str]:
 def clients(folder: Path) -> int:
     """Run the OpenAI and Anthropic clients with an API key."""
     environment = install(folder, "openai", "anthropic")
-    with Metered(folder) as metered:
+    with BudgetGateway(folder) as metered:
         host = metered.app(each(model), callers=["keys"], limit=40)
         wanted = {"apps": [host.app]}
         status, body = metered.gateway.internal("/api/v3/keys", "POST", wanted)
         assert status == 201, body
         key = json.loads(body)["key"]
-        wait_until(lambda: opens(metered, host, key), what="the key in force")
+        wait_until(lambda: opens(metered, host, key), description="the key in force")
         url = f"http://127.0.0.1:{metered.gateway.port}"
         argv = [sys.executable, str(CLIENTS), url, host.hostname, key]
         done = subprocess.run(argv, env=environment, capture_output=True, text=True)
@@ -64,9 +64,9 @@ def clients(folder: Path) -> int:
         return done.returncode
 
 
-def opens(metered: Metered, host: Host, key: str) -> bool:
+def opens(metered: BudgetGateway, host: Host, key: str) -> bool:
     """Return whether a key grants access to an app."""
-    return metered.gateway.ask(host.hostname, "/v1/models", "GET", f"X-Api-Key: {key}").status < 400
+    return metered.gateway.request(host.hostname, "/v1/models", "GET", f"X-Api-Key: {key}").status < 400
 
 
 @contextmanager
@@ -114,7 +114,7 @@ def issuer(folder: Path) -> int:
     with mocked(folder / "issuer", "oidc-provider-mock", "--user-claims", claims) as port:
         url = f"http://127.0.0.1:{port}"
         auth = {"issuer": [{"issuer": url, "audience": "smart-apps", "roles": ["caller"]}]}
-        with Metered(folder, {"auth": auth, "processes": {"workers": 2}}) as metered:
+        with BudgetGateway(folder, {"auth": auth, "processes": {"workers": 2}}) as metered:
             host = metered.app(callers=[{"issuer": url, "role": "invoker"}])
             alice, bob = signed_in(port, "alice"), signed_in(port, "bob")
             forged = f"{alice.rpartition('.')[0]}.{bob.rpartition('.')[2]}"
@@ -124,7 +124,7 @@ def issuer(folder: Path) -> int:
     return int(got != [200, 403, 401])
 
 
-def broken_off(metered: Metered, hostname: str, number: int) -> tuple[str, int]:
+def broken_off(metered: BudgetGateway, hostname: str, number: int) -> tuple[str, int]:
     """Make a call and return its request ID and the cost expected from the response."""
     call: dict[str, object] = {
         "model": "m",
@@ -139,7 +139,7 @@ def broken_off(metered: Metered, hostname: str, number: int) -> tuple[str, int]:
         last = b"Content-Type: application/json\r\nConnection: close\r\n"
         last += b"Content-Length: %d\r\n\r\n" % len(data)
         client.send(head.encode(), last, data)
-        head_bytes, _, body = client.rest().partition(b"\r\n\r\n")
+        head_bytes, _, body = client.read_to_end().partition(b"\r\n\r\n")
     head = head_bytes.decode("latin1").lower()
     request_id = re.search(r"x-request-id: (\S+)", head)
     assert request_id is not None, head
@@ -156,7 +156,7 @@ def broken_off(metered: Metered, hostname: str, number: int) -> tuple[str, int]:
 
 def faults(folder: Path, count: int) -> int:
     """Call a model that fails in many ways, and check the cost of each call."""
-    with Metered(folder) as metered, mocked(folder / "llmock", "llmock", "serve", *_FAULTS) as port:
+    with BudgetGateway(folder) as metered, mocked(folder / "llmock", "llmock", "serve", *_FAULTS) as port:
         host_id, app = metered.cluster.new_host_id(), metered.cluster.new_app()
         with Sidecar(metered.cluster, host_id, [app], port):
             metered.put(app, protocol="llm", budget={"app": None, "caller": None}, limit=1_000_000)

@@ -124,7 +124,7 @@ class Load:
             return all(answered[model] >= CALLS_PER_STEP for model in MODELS)
 
         wait_until(
-            served, within=STEP_TIMEOUT, what=lambda: f"{server.host_id}: {self.calls()[-6:]}"
+            served, timeout=STEP_TIMEOUT, description=lambda: f"{server.host_id}: {self.calls()[-6:]}"
         )
 
 
@@ -138,7 +138,7 @@ def verify(load: Load) -> str:
     assert not unexpected, f"{len(unexpected)} calls failed: {unexpected[:5]}, logged: {errors[:5]}"
 
     ids = {call["id"] for call in calls}
-    wait_until(lambda: ids <= {one["request_id"] for one in load.logged()}, what="the access log")
+    wait_until(lambda: ids <= {one["request_id"] for one in load.logged()}, description="the access log")
     logged = {one["request_id"]: one for one in load.logged()}
     # All calls are alike, so this is also the usage of streams that did not ask for it.
     (usage,) = {tuple(call["usage"]) for call in calls if call["usage"]}
@@ -170,8 +170,8 @@ def verify_usage_report(beside: Beside, load: Load) -> None:
 
     wait_until(
         lambda: reported() == totals(load.logged(), log_columns),
-        within=STEP_TIMEOUT,
-        what=lambda: (
+        timeout=STEP_TIMEOUT,
+        description=lambda: (
             f"{report_columns}: {reported()} reported, {totals(load.logged(), log_columns)} logged"
         ),
     )

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.client import ApiEndpoint, ask
+from smartgw.cli.client import ApiEndpoint, send_api_request
 from smartgw.commands.demo.cluster import BASE_DOMAIN, CHAT
 from tests.e2e.drills.beside import Beside
 from tests.e2e.drills.model_clients import install
@@ -42,10 +42,10 @@ def register(beside: Beside, app_id: str, models: Mapping[str, object], **member
     token = beside.facts["tokens"]["service"]
     gateway = ApiEndpoint(beside.facts["clusters"][0]["internal"], token)
     wanted = {"catalog": {"models": models}, **members}
-    answer = ask(gateway, "PUT", f"/api/v3/apps/{app_id}", wanted)
+    answer = send_api_request(gateway, "PUT", f"/api/v3/apps/{app_id}", wanted)
     assert answer.status in (200, 201), answer.body
     for cluster in beside.facts["clusters"]:
-        wait_until(lambda http=cluster["http"]: listed(http, app_id), what=app_id)  # type: ignore[misc]
+        wait_until(lambda http=cluster["http"]: listed(http, app_id), description=app_id)  # type: ignore[misc]
 
 
 def listed(address: str, app_id: str) -> bool:
@@ -87,7 +87,7 @@ def draw(beside: Beside) -> str:
         answer = connection.getresponse()
         assert answer.status == 200, answer.read()
         answer.read()
-    wait_until(lambda: counted(cluster, token).total() == CALLS, what="all calls in the metrics")
+    wait_until(lambda: counted(cluster, token).total() == CALLS, description="all calls in the metrics")
     found = counted(cluster, token)
     app.close()
     assert found == Counter(one.one("x-smartgw-deployment") for one in app.requests if one.body)

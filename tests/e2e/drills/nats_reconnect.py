@@ -103,7 +103,7 @@ class Clients:
     def _ask(self) -> None:
         while not self._over.wait(0.02):
             try:
-                answer = self._gateway.ask(f"{random.choice(self._apps)}.{BASE_DOMAIN}")
+                answer = self._gateway.request(f"{random.choice(self._apps)}.{BASE_DOMAIN}")
                 self.answers[str(answer.status)] += 1
             except Exception as error:
                 self.answers[type(error).__name__] += 1
@@ -233,14 +233,14 @@ async def _be_agents(plan: dict[str, Any]) -> None:
                     identity=identity_of(host_id),
                     address=plan["address"],
                     apps=[host_id],
-                    bus_servers=[plan["bus"]],
+                    nats_servers=[plan["bus"]],
                 )
             )
             for host_id in plan["ids"]
         ]
         while await asyncio.to_thread(sys.stdin.readline):
             times, returns.times = returns.times, []
-            connected = sum(agent.bus_connected for agent in agents)
+            connected = sum(agent.nats_connected for agent in agents)
             print(json.dumps([connected, times]), flush=True)
 
 

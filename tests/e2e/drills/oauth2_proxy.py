@@ -16,8 +16,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from tests.support.plugin_gateway import Plugged
-from tests.support.raw_http import Answer
+from tests.support.plugin_gateway import PluginGateway
+from tests.support.raw_http import RawResponse
 from tests.support.servers import Server
 from tests.support.upstreams import HANDSHAKE, accept, each
 
@@ -56,35 +56,35 @@ def main() -> int:
     with (
         tempfile.TemporaryDirectory() as folder,
         LoginService() as service,
-        Plugged(Path(folder)) as plugged,
+        PluginGateway(Path(folder)) as plugged,
     ):
         return use(plugged, f"http://127.0.0.1:{service.port}")
 
 
-def use(plugged: Plugged, url: str) -> int:
+def use(plugged: PluginGateway, url: str) -> int:
     """Access an app behind the login service, before and after signing in."""
     host, chat = plugged.app(rules(url)), plugged.app(rules(url), each(accept))
 
-    def ask(path: str, method: str = "GET", *fields: str, body: bytes = b"") -> Answer:
-        return plugged.gateway.ask(host.hostname, path, method, *fields, body=body)
+    def ask(path: str, method: str = "GET", *fields: str, body: bytes = b"") -> RawResponse:
+        return plugged.gateway.request(host.hostname, path, method, *fields, body=body)
 
     def websocket(cookie: str) -> int:
         with plugged.gateway.downstream() as client:
             head = HANDSHAKE.format(hostname=chat.hostname).removesuffix("\r\n")
             client.send(f"{head}Cookie: {cookie}\r\n\r\n".encode())
-            return client.answer().status
+            return client.read_response().status
 
     page = ask("/page?x=1", "GET", "Accept: text/html")
     form = b"username=anna&password=sesame&rd=%2Fpage"
     kind = "Content-Type: application/x-www-form-urlencoded"
     login = ask("/oauth2/sign_in", "POST", kind, body=form)
-    cookie = login.all("set-cookie")[-1].partition(b";")[0].decode()
+    cookie = login.header_values("set-cookie")[-1].partition(b";")[0].decode()
     got = json.loads(ask("/page", "GET", f"Cookie: {cookie}", "X-Auth-Request-User: eve").body)
     users = [value for name, value in got["headers"] if name.lower() == "x-auth-request-user"]
     upload = ask("/up", "POST", f"Cookie: {cookie}", body=bytes(300_000))
     found = {
         "a page without login": (page.status, 403),
-        "the login": ((login.status, login.one("location")), (302, "/page")),
+        "the login": ((login.status, login.header("location")), (302, "/page")),
         "the user": (users, ["anna"]),
         "an upload": (json.loads(upload.body)["body"], 300_000),
         "a WebSocket without login": (websocket("a=b"), 403),

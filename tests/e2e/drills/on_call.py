@@ -19,9 +19,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from smartgw.cli.client import ApiEndpoint, ask, done
+from smartgw.cli.client import ApiEndpoint, send_api_request, response_body
 from smartgw.cli.errors import CommandError
-from smartgw.commands.demo.faults import FAULTS, BrokenDemo
+from smartgw.commands.demo.faults import FAULTS, RunningDemo
 from smartgw.commands.demo.main import DOMAIN
 from tests.e2e.drills.other_faults import OTHERS, OTHERS_KNOWN_AFTER
 from tests.support.demo import Demo
@@ -60,7 +60,7 @@ def listed(facts: Mapping[str, Any], fault: str) -> list[list[dict[str, Any]]]:
     for cluster in facts["clusters"]:
         endpoint = ApiEndpoint(cluster["internal"], facts["tokens"]["service"], timeout=2.0)
         with suppress(CommandError):
-            problems = done(ask(endpoint, "GET", "/api/v3/problems"))["problems"]
+            problems = response_body(send_api_request(endpoint, "GET", "/api/v3/problems"))["problems"]
             present = [one for one in problems if one["resolved_at"] is None]
             found.append([one for one in present if one["id"] not in AMBIENT - {fault}])
     return found
@@ -70,7 +70,7 @@ def has_own_domain(facts: Mapping[str, Any]) -> bool:
     """Return whether the demo serves its custom domain."""
     endpoint = ApiEndpoint(facts["clusters"][0]["internal"], facts["tokens"]["service"])
     with suppress(CommandError):
-        return bool(done(ask(endpoint, "GET", f"/api/v3/apps/shop/domains/{DOMAIN}"))["served"])
+        return bool(response_body(send_api_request(endpoint, "GET", f"/api/v3/apps/shop/domains/{DOMAIN}"))["served"])
     return False
 
 
@@ -88,7 +88,7 @@ def until(condition: Callable[[], bool]) -> float:
 def caused(fault: str, demo: Demo) -> Iterator[None]:
     """Inject a fault and repair it when the block exits."""
     if fault in OTHERS:
-        with OTHERS[fault](BrokenDemo(demo.folder, demo.facts())):
+        with OTHERS[fault](RunningDemo(demo.folder, demo.manifest())):
             yield
         return
     command = [
@@ -117,7 +117,7 @@ def prove(fault: str, demo: Demo, *, show: bool) -> bool:
     expected = KNOWN_AFTER | OTHERS_KNOWN_AFTER
 
     def told() -> bool:
-        lists = listed(demo.facts(), fault)
+        lists = listed(demo.manifest(), fault)
         for problem in (one for problems in lists for one in problems):
             seen.setdefault(problem["id"], problem["message"])
         return any(problems and problems[0]["id"] == fault for problems in lists)
@@ -132,11 +132,11 @@ def prove(fault: str, demo: Demo, *, show: bool) -> bool:
         if show:
             print(Program([*SMARTGW, "status"], cwd=demo.folder.parent).communicate(PATIENCE)[0])
     # A restarting gateway has no information yet, and the other gateways cannot see it yet.
-    until(lambda: len(listed(demo.facts(), fault)) == len(demo.facts()["clusters"]))
-    gone = until(lambda: not any(listed(demo.facts(), fault)))
+    until(lambda: len(listed(demo.manifest(), fault)) == len(demo.manifest()["clusters"]))
+    gone = until(lambda: not any(listed(demo.manifest(), fault)))
     # Transient problems during startup must not be attributed to the next fault.
     time.sleep(2 * LEAST)
-    until(lambda: not any(listed(demo.facts(), fault)))
+    until(lambda: not any(listed(demo.manifest(), fault)))
     others = seen.keys() - {fault}
     most, least = expected[fault]
     good = known <= most + LEAST and gone <= least + LEAST and not others
@@ -163,7 +163,7 @@ def main(argv: Sequence[str]) -> int:
         tempfile.TemporaryDirectory(prefix="smartgw-on-call-") as folder,
         Demo(Path(folder, ".demo"), "--port", "0") as demo,
     ):
-        facts = demo.ready().facts()
+        facts = demo.ready().manifest()
         # The demo proves its own domain after it is ready. A fault would interrupt that.
         until(lambda: has_own_domain(facts))
         good = [prove(fault, demo, show=args.show) for fault in faults]

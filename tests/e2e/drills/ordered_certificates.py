@@ -20,12 +20,12 @@ import dns.query
 import nats
 import pytest
 
-from smartgw.base.vault import Vault
+from smartgw.base.vault import Encryptor
 from smartgw.commands import main
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from smartgw_hosts import keyfile
-from tests.support.certs.acme2certifier import SIGNS_AS, Acme2Certifier
+from tests.support.certs.acme2certifier import CAA_IDENTITY, Acme2Certifier
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, missing
 from tests.support.gateway import (
@@ -48,7 +48,7 @@ class Elsewhere:
     address = "127.0.0.9"
 
     def __init__(self, folder: Path, name: str, web: int, port: int) -> None:
-        authority = new_authority("elsewhere", "example.com", time.time())
+        authority = new_local_ca("elsewhere", "example.com", time.time())
         self.root = authority.root.decode()
         files = folder / "elsewhere.pem", folder / "elsewhere.key"
         for path, content in zip(files, authority.sign([name], time.time()), strict=True):
@@ -117,7 +117,7 @@ class Site:
             made = Gateway(self.clusters[number], changes)
             self.clusters[number].gateways.append(made)
             self.gateways.append(made)
-        self.pebble.look_at(self.web)
+        self.pebble.set_http01_port(self.web)
         self.pebble.start()
         for gateway in self.gateways:
             gateway.spawn()
@@ -158,7 +158,7 @@ class Site:
             return shown["state"] == "valid" and not shown["gateway"]
 
         for name in names:
-            wait_until(partial(done, name), what=partial(self.listed, name))
+            wait_until(partial(done, name), description=partial(self.listed, name))
 
     def proofs(self, name: str) -> int:
         """Return how often Pebble validated a name, which should be only for its first order."""
@@ -211,7 +211,7 @@ def test_base_domains_and_apps_domains_have_certificates(site: Site) -> None:
     site.app(own)
     for name in (f"shop.{BASE_DOMAIN}", own):
         for port in site.ports:
-            wait_until(lambda name=name, port=port: site.shown(port, name), what=name)  # type: ignore[misc]
+            wait_until(lambda name=name, port=port: site.shown(port, name), description=name)  # type: ignore[misc]
         assert site.shown(site.ports[0], name) == site.shown(site.ports[1], name)
     assert site.proofs(own) == 1
 
@@ -229,7 +229,7 @@ def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
     """9.3, 9.5: a requested renewal places a new order while the old certificate is served."""
     name = "renewed.here.example.com"
     site.app(name)
-    wait_until(lambda: site.shown(site.ports[0], name), what=site.degraded)
+    wait_until(lambda: site.shown(site.ports[0], name), description=site.degraded)
     before = site.shown(site.ports[0], name)
     site.renew(name)
     wait_until(lambda: site.shown(site.ports[0], name) != before)
@@ -247,15 +247,15 @@ def test_a_challenge_is_not_redirected(site: Site) -> None:
     key, path = certificate_key(name), "/.well-known/acme-challenge/token"
     site.app(name)
     site.valid(name)
-    wait_until(lambda: gateway.ask(name).status == 308)
+    wait_until(lambda: gateway.request(name).status == 308)
     record = CertificateRecord.decode(key, asyncio.run(_stored(site.nats))[key])
     ordering = replace(record, holder="three/gateway", answers=(("token", "token.print"),))
     asyncio.run(_store(site.nats, ordering))
-    wait_until(lambda: gateway.ask(name, path).body == b"token.print")
-    assert [gateway.ask(name, one).status for one in (path, f"{path}2", "/")] == [200, 404, 308]
+    wait_until(lambda: gateway.request(name, path).body == b"token.print")
+    assert [gateway.request(name, one).status for one in (path, f"{path}2", "/")] == [200, 404, 308]
     asyncio.run(_store(site.nats, record))
     # Without an order, the path belongs to the app, which has no host.
-    wait_until(lambda: b"no_upstream" in gateway.ask(name, path).body)
+    wait_until(lambda: b"no_upstream" in gateway.request(name, path).body)
 
 
 def test_another_gateway_goes_on_where_one_is_frozen(site: Site) -> None:
@@ -270,7 +270,7 @@ def test_another_gateway_goes_on_where_one_is_frozen(site: Site) -> None:
     other = second if holder is first else first
     holder.freeze()
     site.pebble.thaw()
-    wait_until(lambda: site.listed(name, other)["gateway"] == _id(other), within=2 * PATIENCE)
+    wait_until(lambda: site.listed(name, other)["gateway"] == _id(other), timeout=2 * PATIENCE)
     holder.thaw()
     site.valid(name)
     shown = site.shown(site.ports[0], name)
@@ -327,7 +327,7 @@ def test_a_certificate_is_there_before_its_traffic(
 ) -> None:
     """9.4, 9.7: an uploaded certificate reaches all gateways, and an invalid one is rejected."""
     name = "moved.example.com"
-    authority = new_authority("elsewhere", "example.com", time.time())
+    authority = new_local_ca("elsewhere", "example.com", time.time())
     chain, key = authority.sign([name], time.time())
     (tmp_path / "site.pem").write_bytes(chain)
     (tmp_path / "site.key").write_bytes(key)
@@ -360,7 +360,7 @@ def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
                 (found,) = dns.query.udp(query, "127.0.0.1", PATIENCE, site.dns).answer
                 with TlsDownstream((found[0].address, port), name, context=context) as client:
                     client.send(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
-                    assert client.answer().status == 200
+                    assert client.read_response().status == 200
                 met[found[0].address] += 1
             except Exception as error:
                 failed.append(repr(error))
@@ -385,7 +385,7 @@ def test_a_site_moves_here_without_a_gap(site: Site, tmp_path: Path) -> None:
         wait_until(lambda: site.listed(name)["next_order_at"])
         site.renew(name)
         for each in site.ports:
-            wait_until(partial(site.shown, each, name), what=partial(site.listed, name))
+            wait_until(partial(site.shown, each, name), description=partial(site.listed, name))
         site.lead(name, "127.0.0.1")
         wait_until(lambda: met["127.0.0.1"] >= 20 or failed)
         over.set()
@@ -420,7 +420,7 @@ def test_a_name_that_nobody_needs_is_forgotten(site: Site) -> None:
 
 def test_keys_are_seen_by_nobody(site: Site, tmp_path: Path) -> None:
     """9.4: no private key appears in logs, API responses, the shared state or files."""
-    vault = Vault([keyfile.load(site.vault)])
+    vault = Encryptor([keyfile.load(site.vault)])
     secrets = {
         record: vault.open(record, json.loads(value)["key"])
         for record, value in asyncio.run(_stored(site.nats)).items()
@@ -525,7 +525,7 @@ def test_a_record_proves_a_domain_for_good(tmp_path: Path) -> None:
 
         wait_until(lambda: read()["accounts"])
         (account,) = read()["accounts"].values()
-        value = f'"{SIGNS_AS}; accounturi={account}"'
+        value = f'"{CAA_IDENTITY}; accounturi={account}"'
         zone = "/api/v3/dns/zones/example.com"
         records = f"{zone}/rrsets/_validation-persist.{name}/TXT"
         for path, body in (
@@ -542,7 +542,7 @@ def test_a_record_proves_a_domain_for_good(tmp_path: Path) -> None:
 
         wait_until(lambda: any(stored().get("window", ())))
         assert stored()["window"][1] == stored()["not_after"]
-        barred = {"ttl": 60, "rdata": [f'0 issue "{SIGNS_AS}; accounturi={account}0"']}
+        barred = {"ttl": 60, "rdata": [f'0 issue "{CAA_IDENTITY}; accounturi={account}0"']}
         assert gateway.internal(f"{zone}/rrsets/barred.example.com/CAA", "PUT", barred)[0] == 201
         hostnames = {"hostnames": ["barred.example.com"]}
         assert gateway.internal("/api/v3/apps/barred", "PUT", hostnames)[0] == 201
@@ -561,7 +561,7 @@ def test_https_goes_on_after_a_restart_without_the_bus(site: Site) -> None:
     gateway.terminate()
     site.nats.kill()
     gateway.spawn()
-    wait_until(lambda: site.shown(port, name) == before, what=gateway.log)
+    wait_until(lambda: site.shown(port, name) == before, description=gateway.log)
     site.nats.start()
     gateway.wait_ready()
 

@@ -12,7 +12,7 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException
 from typing import Final
 
-from smartgw.commands.demo.faults import BrokenDemo, _changed, _meanwhile
+from smartgw.commands.demo.faults import RunningDemo, _replace_temporarily, _in_background
 from smartgw.features.apps.records import app_key
 from smartgw.state import jetstream
 from smartgw_hosts.protocol.identity import Identity
@@ -32,7 +32,7 @@ runpy.run_module("smartgw", run_name="__main__", alter_sys=True)
 
 
 @contextmanager
-def _clients(demo: BrokenDemo, path: str = "/echo", rate: float = 10.0) -> Iterator[None]:
+def _clients(demo: RunningDemo, path: str = "/echo", rate: float = 10.0) -> Iterator[None]:
     """Send requests to the app through its owner cluster."""
 
     def send(stop: threading.Event) -> None:
@@ -43,18 +43,18 @@ def _clients(demo: BrokenDemo, path: str = "/echo", rate: float = 10.0) -> Itera
                 connection.getresponse().read()
             connection.close()
 
-    with _meanwhile(send):
+    with _in_background(send):
         yield
 
 
-def _smartgw(demo: BrokenDemo, *words: str) -> None:
+def _smartgw(demo: RunningDemo, *words: str) -> None:
     """Run a command for the demo."""
     argv = [*SMARTGW, *words, "--dir", str(demo.folder)]
     subprocess.run(argv, check=True, stdout=subprocess.DEVNULL)
 
 
 @contextmanager
-def _host(demo: BrokenDemo, host_id: str, key: str, *start: str) -> Iterator[None]:
+def _host(demo: RunningDemo, host_id: str, key: str, *start: str) -> Iterator[None]:
     """Run an extra host for the app. `key` names a file in the demo's directory."""
     bus = [part for one in demo.clusters for part in ("--nats", f"nats://{one['nats']}")]
     argv = [
@@ -71,7 +71,7 @@ def _host(demo: BrokenDemo, host_id: str, key: str, *start: str) -> Iterator[Non
 
 
 @contextmanager
-def _app_down(demo: BrokenDemo) -> Iterator[None]:
+def _app_down(demo: RunningDemo) -> Iterator[None]:
     """Gracefully stop all hosts in a cluster."""
     pids = tuple(demo.owner["pids"]["hosts"].values())
     for pid in pids:
@@ -79,11 +79,11 @@ def _app_down(demo: BrokenDemo) -> Iterator[None]:
     try:
         yield
     finally:
-        demo.revive(pids)
+        demo.restart(pids)
 
 
 @contextmanager
-def _app_suspended(demo: BrokenDemo) -> Iterator[None]:
+def _app_suspended(demo: RunningDemo) -> Iterator[None]:
     """Suspend an app that is in use."""
     _smartgw(demo, "apps", "suspend", demo.app["app_id"])
     try:
@@ -94,7 +94,7 @@ def _app_suspended(demo: BrokenDemo) -> Iterator[None]:
 
 
 @contextmanager
-def _host_clock_skew(demo: BrokenDemo) -> Iterator[None]:
+def _host_clock_skew(demo: RunningDemo) -> Iterator[None]:
     """Run an enrolled host whose clock is wrong."""
     name = "late-1"
     seed_file(demo.folder / f"{name}.seed", name)
@@ -105,7 +105,7 @@ def _host_clock_skew(demo: BrokenDemo) -> Iterator[None]:
 
 
 @contextmanager
-def _forged_messages(demo: BrokenDemo) -> Iterator[None]:
+def _forged_messages(demo: RunningDemo) -> Iterator[None]:
     """Publish messages that the host did not sign."""
     host_id = next(iter(demo.owner["pids"]["hosts"]))
     bus = Publisher(int(demo.owner["nats"].rpartition(":")[2]))
@@ -118,24 +118,24 @@ def _forged_messages(demo: BrokenDemo) -> Iterator[None]:
             if stop.wait(0.5):
                 return
 
-    with _meanwhile(forge):
+    with _in_background(forge):
         yield
     bus.close()
 
 
 @contextmanager
-def _host_duplicate(demo: BrokenDemo) -> Iterator[None]:
+def _host_duplicate(demo: RunningDemo) -> Iterator[None]:
     """Run a second process with the key of a host."""
     host_id, pid = next(iter(demo.owner["pids"]["hosts"].items()))
     with _host(demo, host_id, f"{host_id}.seed"):
         yield
     # The original process receives requests again after it restarts.
-    with demo.without(pid):
+    with demo.kill_temporarily(pid):
         pass
 
 
 @contextmanager
-def _host_not_enrolled(demo: BrokenDemo) -> Iterator[None]:
+def _host_not_enrolled(demo: RunningDemo) -> Iterator[None]:
     """Run a host that is not enrolled."""
     seed_file(demo.folder / "stranger.seed", "stranger")
     with _host(demo, "stranger", "stranger.seed"):
@@ -143,25 +143,25 @@ def _host_not_enrolled(demo: BrokenDemo) -> Iterator[None]:
 
 
 @contextmanager
-def _hosts_unreachable(demo: BrokenDemo) -> Iterator[None]:
+def _hosts_unreachable(demo: RunningDemo) -> Iterator[None]:
     """Kill a host that is in use."""
     pid = next(iter(demo.owner["pids"]["hosts"].values()))
-    with _clients(demo), demo.without(pid):
+    with _clients(demo), demo.kill_temporarily(pid):
         yield
 
 
 @contextmanager
-def _restart_required(demo: BrokenDemo) -> Iterator[None]:
+def _restart_required(demo: RunningDemo) -> Iterator[None]:
     """Change a setting that a reload ignores."""
     file = demo.folder / f"{demo.first['id']}-gateway.toml"
     text = file.read_text().replace("shutdown_delay = 0", "shutdown_delay = 0\nworkers = 2")
     (pid,) = demo.first["pids"]["gateway"]
-    with _changed(file, text, lambda: os.kill(pid, signal.SIGHUP)):
+    with _replace_temporarily(file, text, lambda: os.kill(pid, signal.SIGHUP)):
         yield
 
 
 @contextmanager
-def _state_unreadable(demo: BrokenDemo) -> Iterator[None]:
+def _state_unreadable(demo: RunningDemo) -> Iterator[None]:
     """Write a record that no gateway can read."""
     bus = Publisher(int(demo.first["nats"].rpartition(":")[2]))
     subject = jetstream.subject("smartgw", app_key("broken"))
@@ -172,18 +172,18 @@ def _state_unreadable(demo: BrokenDemo) -> Iterator[None]:
     bus.close()
 
 
-def _damaged(name: str) -> Callable[[BrokenDemo], AbstractContextManager[None]]:
+def _damaged(name: str) -> Callable[[RunningDemo], AbstractContextManager[None]]:
     """Return a fault that corrupts a file. `{}` in `name` is replaced by the owner's ID."""
 
     @contextmanager
-    def damage(demo: BrokenDemo) -> Iterator[None]:
-        with _changed(demo.folder / name.format(demo.owner["id"]), "[nonsense"):
+    def damage(demo: RunningDemo) -> Iterator[None]:
+        with _replace_temporarily(demo.folder / name.format(demo.owner["id"]), "[nonsense"):
             yield
 
     return damage
 
 
-OTHERS: Final[Mapping[str, Callable[[BrokenDemo], AbstractContextManager[None]]]] = {
+OTHERS: Final[Mapping[str, Callable[[RunningDemo], AbstractContextManager[None]]]] = {
     "app_down": _app_down,
     "app_failing": partial(_clients, path="/status/500"),
     "app_suspended": _app_suspended,

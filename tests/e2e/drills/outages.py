@@ -61,7 +61,7 @@ class SteppedGateway(Gateway):
         with clock.open("r+b") as file:
             file.write(struct.pack("q", seconds))
         if self.running:
-            wait_until(lambda: abs(self._clock_offset() - seconds) < 60, what="the clock to step")
+            wait_until(lambda: abs(self._clock_offset() - seconds) < 60, description="the clock to step")
 
     def _clock_offset(self) -> float:
         reported = json.loads(self.internal("/api/v3/status")[1])["time"]
@@ -88,7 +88,7 @@ class Trial:
         """Start the hosts and the load."""
         self._start(self._beat)
         made = [self.cluster.host(wait=False) for _ in range(self.scale.hosts)]
-        self.cluster.beating.clear()
+        self.cluster.heartbeating.clear()
         self.hosts += made
         self.cluster.wait_healthy(*made)
         self._began = time.monotonic()
@@ -105,12 +105,12 @@ class Trial:
     def bus_back(self) -> None:
         """Reconnect the hosts to the restarted NATS server and announce them all at once."""
         self.cluster.nats.start()
-        self.cluster.bus.close()
-        self.cluster.bus = Publisher(self.cluster.nats.port)
+        self.cluster.publisher.close()
+        self.cluster.publisher = Publisher(self.cluster.nats.port)
         for host in self.hosts:
             host.publish(MessageKind.ANNOUNCE)
         # Silence only counts once the gateway has reconnected.
-        wait_until(lambda: self.metric("smartgw_nats_connected") == 1, what="the bus to be back")
+        wait_until(lambda: self.metric("smartgw_nats_connected") == 1, description="the bus to be back")
 
     def lost(self) -> list[str]:
         """Return the hosts that were unhealthy at any time since the load started."""
@@ -133,15 +133,15 @@ class Trial:
 
     def live_again(self) -> None:
         """Check recovery: a departing host is removed and a new host receives traffic."""
-        wait_until(lambda: self.gateway.ready(), what="ready")
+        wait_until(lambda: self.gateway.ready(), description="ready")
         leaver = self.fresh_host()
         leaver.publish(MessageKind.LEAVE)
-        wait_until(lambda: self.gateway.state(leaver.host_id) == "unhealthy", what="left")
+        wait_until(lambda: self.gateway.state(leaver.host_id) == "unhealthy", description="left")
 
     def fresh_host(self) -> Host:
         """Add a host that announces itself but sends no heartbeats."""
         host = self.cluster.host()
-        self.cluster.beating.clear()
+        self.cluster.heartbeating.clear()
         return host
 
     def _start(self, run: Callable[..., None], *args: object) -> None:
@@ -159,7 +159,7 @@ class Trial:
             number = (number + 1) % len(self.hosts)
             try:
                 timeout = self.scale.stop + 10
-                answer = self.gateway.ask(self.hosts[number].hostname, timeout=timeout)
+                answer = self.gateway.request(self.hosts[number].hostname, timeout=timeout)
                 fault = "" if answer.status == 200 else f"{answer.status} {answer.body[:200]!r}"
             except Exception as error:
                 fault = repr(error)
@@ -210,7 +210,7 @@ def slow_consumer(trial: Trial) -> str:
     # Send more than the socket buffers can hold.
     for _ in range(600):
         flood.publish(subject, bytes(60_000))
-    wait_until(lambda: "Slow Consumer" in trial.cluster.nats.log(), what="a slow consumer")
+    wait_until(lambda: "Slow Consumer" in trial.cluster.nats.log(), description="a slow consumer")
     trial.gateway.thaw()
     flood.close()
     time.sleep(1.5 * trial.scale.term)
@@ -239,7 +239,7 @@ def stepped(trial: Trial) -> str:
         trial.gateway.step(seconds)
         time.sleep(trial.scale.term + trial.scale.heartbeat)
         fresh = trial.fresh_host()
-        assert trial.gateway.ask(fresh.hostname).status == 200
+        assert trial.gateway.request(fresh.hostname).status == 200
     time.sleep(trial.scale.heartbeat)
     return f"{trial.metric('smartgw_host_verification_failures_total'):.0f} proofs failed"
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.faulty_networks import answering_as
 from tests.support.federation import Federation
-from tests.support.gateway import USUAL, Gateway, Host, wait_until
+from tests.support.gateway import DEFAULT_TIMEOUTS, Gateway, Host, wait_until
 
 OWNER, OTHERS = "c2", ("c1", "c3")
 CLIENTS, THINK_SECONDS = 8, 0.02
@@ -104,7 +104,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seconds", type=float, default=120.0)
     seconds = parser.parse_args(argv).seconds
     with tempfile.TemporaryDirectory() as folder:
-        settings = {**USUAL, "rate_limits": {"requests": 1_000_000}}
+        settings = {**DEFAULT_TIMEOUTS, "rate_limits": {"requests": 1_000_000}}
         with Federation(Path(folder), settings=settings) as clusters:
             app = clusters.app(OWNER)
             hosts = {one: clusters.host(one, app, answering_as(one)) for one in clusters.gateways}
@@ -127,18 +127,18 @@ def _kill_and_bring_back(clusters: Federation, host: Host, seconds: float) -> tu
     """Kill and restart the owner's gateway and host, and return the downtime interval."""
     gateway = clusters.gateways[OWNER]
     killed = time.monotonic()
-    host.cluster.beating.discard(host)
+    host.cluster.heartbeating.discard(host)
     gateway.kill()
     host.upstream.kill()
     time.sleep(seconds)
     host.upstream.listen()
     _start_again(gateway)
-    host.cluster.beating.add(host)
+    host.cluster.heartbeating.add(host)
     host.publish(MessageKind.ANNOUNCE)
     # A successful read proves little, because other clusters serve reads until the owner's host is
     # verified again.
     wait_until(
-        lambda: gateway.ask(host.hostname, "/back").one("x-host-of") == OWNER, what="the owner back"
+        lambda: gateway.request(host.hostname, "/back").header("x-host-of") == OWNER, description="the owner back"
     )
     return killed, time.monotonic()
 

@@ -115,7 +115,7 @@ class Paced:
         assert self._process.stdout.readline() == "ready\n"
         for host in self.hosts:
             cluster.hosts.append(host)
-            cluster.beating.add(host)
+            cluster.heartbeating.add(host)
             host.publish()
         cluster.wait_healthy(*self.hosts)
         self.phase()

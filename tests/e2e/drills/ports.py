@@ -26,7 +26,7 @@ from typing import Any
 from smartgw.base.os.exhaustion import exhausted
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import Valkey
 
 FIRST, PORTS = 61_000, 64
@@ -104,11 +104,11 @@ class Trial:
         self.clients = [self.gateway.downstream(timeout=20) for _ in range(6)]
         self.store = socket.create_connection(("127.0.0.1", store.port))
 
-    def ask(self, owner: str, client: Downstream, method: str = "GET") -> Answer:
+    def ask(self, owner: str, client: Downstream, method: str = "GET") -> RawResponse:
         """Send one request to the app that a cluster owns."""
         head = f"{method} / HTTP/1.1\r\nHost: {self.hosts[owner].hostname}\r\n"
         client.send(f"{head}Content-Length: 0\r\n\r\n".encode())
-        return client.answer(method)
+        return client.read_response(method)
 
     def expect(self, what: str, seen: Any, right: Any) -> None:
         """Record an observed value and whether it matches the expected value."""
@@ -134,10 +134,10 @@ class Trial:
             for method in ("GET", "POST"):
                 status = self.ask(owner, self.clients[0], method).status
                 self.expect(f"with ports again, {method} to {owner}", status, 200)
-        wait_until(lambda: self.observer.metric("smartgw_redis_up"), what="the store back")
+        wait_until(lambda: self.observer.metric("smartgw_redis_up"), description="the store back")
         wait_until(
             lambda: "ports_exhausted" not in self.observer.get("/readyz"),
-            what="readyz without a word",
+            description="readyz without a word",
         )
 
     def with_kept_connections(self) -> None:

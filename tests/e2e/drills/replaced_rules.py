@@ -39,10 +39,10 @@ def main(seconds: int = SECONDS) -> int:
         with gateway.downstream() as client:
             while not ended.is_set():
                 client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-                answer = client.answer("GET")
-                version = answer.one("x-app")
+                answer = client.read_response("GET")
+                version = answer.header("x-app")
                 versions.add(version)
-                same = version == answer.one("x-route")
+                same = version == answer.header("x-route")
                 found["failed" if answer.status != 200 else "one" if same else "two"] += 1
 
     with Nats(jetstream=True) as nats:

@@ -128,7 +128,7 @@ def sticky(beside: Beside) -> tuple[object, object]:
         done = beside.smartgw("apps", "set", "live", "--sticky", "cookie")
         if done.returncode:
             return done.stderr.strip().rpartition("\n")[2], "sticky callers"
-        wait_until(lambda: ask(beside, "/")[1]["Set-Cookie"], what="a cookie that names the host")
+        wait_until(lambda: ask(beside, "/")[1]["Set-Cookie"], description="a cookie that names the host")
         callers = [_names_met(beside) for _ in range(20)]
         beside.smartgw("apps", "set", "live", "--sticky", "off")
     return (max(map(len, callers)), len(set.union(*callers))), (1, 2)
@@ -174,7 +174,7 @@ def forwarded_alone(beside: Beside) -> tuple[object, object]:
 
     with hosts(beside, OWNER):
         with contextlib.suppress(TimeoutError):
-            wait_until(lambda: seen() == right, within=10)
+            wait_until(lambda: seen() == right, timeout=10)
         return seen(), right
 
 
@@ -205,7 +205,7 @@ def exposed(beside: Beside) -> tuple[object, object]:
             answer = ask(beside, target, fields={"Origin": origin})
             return answer[1]["Access-Control-Expose-Headers"] or ""
 
-        wait_until(lambda: "X-RateLimit-Limit".lower() in names().lower(), what=names)
+        wait_until(lambda: "X-RateLimit-Limit".lower() in names().lower(), description=names)
         seen = "upload-offset" in names().lower()
         beside.smartgw("apps", "set", "live", "--origins").check_returncode()
     return seen, True
@@ -294,7 +294,7 @@ def reset_clients(beside: Beside) -> tuple[object, object]:
         over.set()
         statuses = set.union(*(one.result() for one in writing))
     marker = ask(beside, "/last", app="shop", at=at)[1]["X-Request-Id"]
-    wait_until(lambda: marker in log.read_text(), what="the access log")
+    wait_until(lambda: marker in log.read_text(), description="the access log")
     with open(log, "rb") as file:
         file.seek(before)
         nameless = sum(b'"client_ip":"127.' not in line for line in file)

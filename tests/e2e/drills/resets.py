@@ -225,7 +225,7 @@ async def _load(drill: Drill) -> None:
     working = [f"127.77.1.{n + 1}" for n in range(WORKING)]
     drill.begun = time.monotonic()
     await asyncio.gather(*map(drill.reset, resetting), *map(drill.work, working))
-    await asyncio.to_thread(wait_until, drill.idle, what="the end of all requests")
+    await asyncio.to_thread(wait_until, drill.idle, description="the end of all requests")
     await asyncio.sleep(0.5)  # the log is flushed every 0.1 s
     await drill.look_at_windows([*resetting, *working])
 

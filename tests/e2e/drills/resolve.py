@@ -36,7 +36,7 @@ def cost(gateway: Gateway, requests: Sequence[bytes], each: int) -> float:
         before = cpu(gateway)
         for request in requests:
             client.send(request)
-            answer = client.answer()
+            answer = client.read_response()
             assert answer.status == 200, answer.body
         return (cpu(gateway) - before) / (len(requests) * each) * 1e6
 

@@ -152,7 +152,7 @@ def _others(gateway: Gateway) -> int:
 
 def _serves(gateway: Gateway, hostname: str) -> bool:
     try:
-        return gateway.ask(hostname, timeout=2.0).status == 200
+        return gateway.request(hostname, timeout=2.0).status == 200
     except OSError:
         return False
 

@@ -25,7 +25,7 @@ from smartgw.state.interface import StateUnavailable
 from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.handover import start_load
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, Publisher, wait_until
-from tests.support.generations import Successor, clean, exit_code, handing_over
+from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover
 from tests.support.state_stores import BUCKET, NatsCluster, OneGateway
 
 LABEL = "everywhere"
@@ -66,7 +66,7 @@ class Writer:
         while not gateway.store.live:  # noqa: ASYNC110 - it has no event
             await asyncio.sleep(0.05)
         await asyncio.sleep(1.0)
-        desired = gateway.store.desired
+        desired = gateway.store.state
         self.digest = desired.digest
         for app_id, limit in self.stored.items():
             app = get_app(desired, app_id)
@@ -88,16 +88,16 @@ class One:
             "state": {"bucket": BUCKET, "replicas": 3},
             "processes": {"shutdown_delay": 0, "drain_timeout": 3.0},
         }
-        self.generations: list[Gateway] = [handing_over(self.cluster, changes)]
+        self.generations: list[Gateway] = [gateway_with_handover(self.cluster, changes)]
         self.host = Host(self.cluster, self.cluster.new_host_id(), [f"app-of-{number}"])
         app = register(app_id=self.host.app, label=f"{LABEL}-{number}")
-        self.cluster.bus.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
+        self.cluster.publisher.publish(jetstream.subject(BUCKET, key_of(app)), encode(app))
         wanted = argparse.Namespace(handler_ms=0, clients=args.clients, keeping=args.clients)
         hostname = f"{LABEL}-{number}.{BASE_DOMAIN}"
         self.load = start_load(self.generations[0], self.host, wanted, hostname)
         self.cluster.gateways = [self.generations[0]]
         self.cluster.hosts.append(self.host)
-        self.cluster.beating.add(self.host)
+        self.cluster.heartbeating.add(self.host)
         self.host.publish()
         self.cluster.wait_healthy(self.host)
         self.load.tell()
@@ -131,7 +131,7 @@ class One:
         self.load.process.kill()
         self.load.process.communicate()
         self.cluster.gateways = []
-        clean(*reversed(self.generations))
+        clean_up_gateways(*reversed(self.generations))
         self.cluster.stop()
 
 
@@ -166,9 +166,9 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
                     server.kill()
                     time.sleep(2.0)
                     server.start()
-                    one.cluster.bus.close()
-                    one.cluster.bus = Publisher(server.port)
-                    wait_until(lambda: followed(made), within=60.0, what="all follow again")
+                    one.cluster.publisher.close()
+                    one.cluster.publisher = Publisher(server.port)
+                    wait_until(lambda: followed(made), timeout=60.0, description="all follow again")
                     print(f"bus server {number} restarted", flush=True)
                 for number, one in enumerate(made):
                     time.sleep(1.0)
@@ -178,7 +178,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
             writer.stop()
         wait_until(
             lambda: all(one.readiness()["state"]["digest"] == writer.digest for one in made),
-            what="one digest",
+            description="one digest",
         )
         results = [one.finish() for one in made]
     lost = sum(result["lost"] for result in results)

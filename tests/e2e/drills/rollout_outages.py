@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 import nats
 
 from smartgw.app import load_kinds
-from smartgw.features.rollouts.records import HEAD, piece_key, rollout_in
-from smartgw.state.desired import Desired
+from smartgw.features.rollouts.records import HEAD_PIECE, piece_key, rollout_in
+from smartgw.state.desired import ConfigState
 from smartgw.state.kinds import decode
 from tests.support.gateway import Cluster, Gateway, Publisher, wait_until
 from tests.support.rollout_gateways import (
@@ -63,7 +63,7 @@ def kill_state(gateways: Sequence[Gateway], rollout: Rolling, leader: str) -> fl
     time.sleep(random.uniform(0.5, 2))
     assert rollout.act("abort") == "state_unavailable"
     cluster.nats.start()
-    cluster.bus = Publisher(cluster.nats.port)
+    cluster.publisher = Publisher(cluster.nats.port)
     begun = time.monotonic()
     acquainted(gateways)
     return time.monotonic() - begun
@@ -78,11 +78,11 @@ async def keep_history(url: str) -> None:
 
 async def contradictions(url: str, rollout_id: str, names: Sequence[str]) -> int:
     """Return how often a stored step has told a gateway another thing than before, or went back."""
-    key, found = piece_key(rollout_id, HEAD), 0
+    key, found = piece_key(rollout_id, HEAD_PIECE), 0
     told: dict[int, list[int]] = {}
     async with await nats.connect(url) as client:
         for entry in await (await client.jetstream().key_value("smartgw")).history(key):
-            state, _ = Desired().after({key: decode(key, entry.value or b"")})
+            state, _ = ConfigState().with_change({key: decode(key, entry.value or b"")})
             rollout = rollout_in(state, rollout_id)
             assert rollout is not None
             step, shares = rollout.progress.step, [*map(rollout.progress.share, names)]

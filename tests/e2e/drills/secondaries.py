@@ -23,8 +23,8 @@ import dns.rdatatype
 import dns.rrset
 
 from smartgw_dns.zones import master
-from smartgw_dns.zones.catalog import A, Catalog, Served
-from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, Fit, Match, Zone
+from smartgw_dns.zones.catalog import A, Catalog, LookupStep
+from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, MatchKind, Match, Zone
 from tests.support.cases.dns import records
 from tests.support.dns import oracle as dns_oracle
 from tests.support.dns.oracle import Generated
@@ -89,7 +89,7 @@ def _change(rig: Primaries, zones: Sequence[Generated], count: int) -> bool:
             time.sleep(0.1 if left else 0)
             return not left
 
-        wait_until(everywhere, what=lambda: f"{origin} {serial} {left[0].log()[-2000:]}")
+        wait_until(everywhere, description=lambda: f"{origin} {serial} {left[0].log()[-2000:]}")
 
     def by_powerdns() -> int:
         return rig.followers[-1].log().count("starting AXFR")
@@ -129,7 +129,7 @@ def _is_hidden_ds(zones: Sequence[Generated], name: str, rdtype: str) -> bool:
     """Whether it asks for a DS below a delegation, which PowerDNS answers wrongly in two ways."""
     key = wire(name).lower()
     zone = master.read(next(one.text for one in zones if key.endswith(wire(one.origin))))
-    return rdtype == "DS" and zone.place(key).fit is Fit.CUT and zone.place(key).key != key
+    return rdtype == "DS" and zone.match(key).fit is MatchKind.CUT and zone.match(key).key != key
 
 
 def _same_bytes(packet: bytes, *ports: int) -> bool:
@@ -214,7 +214,7 @@ def _verifies(signed: dns.rrset.RRset, rrsig: dns.rrset.RRset, keys: dns.rrset.R
 
 def _has_hidden_cut(zone: Zone) -> bool:
     """Whether it has NS below a delegation, for which PowerDNS makes up an unsigned NSEC."""
-    return any(entry.get(NS) and zone.place(key).key != key for key, entry in zone.entries.items())
+    return any(entry.get(NS) and zone.match(key).key != key for key, entry in zone.entries.items())
 
 
 def _is_odd(place: Match) -> bool:
@@ -222,15 +222,15 @@ def _is_odd(place: Match) -> bool:
     return place.key.startswith(ASTERISK) and bool(not place.entry.rrsets or place.entry.get(DNAME))
 
 
-def _is_starred(steps: Sequence[Served]) -> bool:
+def _is_starred(steps: Sequence[LookupStep]) -> bool:
     """Whether the wildcard `*.z` answers for the very name `*.a.z`. Knot 3.2 omits that proof."""
-    return any(one.place.fit is Fit.WILDCARD and one.name.startswith(ASTERISK) for one in steps)
+    return any(one.place.fit is MatchKind.WILDCARD and one.name.startswith(ASTERISK) for one in steps)
 
 
 def _loops(catalog: Catalog, name: str, rdtype: str) -> bool:
     """Whether it asks for a wildcard's CNAME in a loop. PowerDNS follows that, to a SERVFAIL."""
     found = catalog.lookup_wire(wire(name), A)
-    if rdtype != "CNAME" or found.steps[0].place.fit is not Fit.WILDCARD or not found.answer:
+    if rdtype != "CNAME" or found.steps[0].place.fit is not MatchKind.WILDCARD or not found.answer:
         return False
     return found.answer[-1].rrset.rdatas[0].lower() in {step.name.lower() for step in found.steps}
 

@@ -24,7 +24,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, USUAL, Cluster, Gateway, Sidecar, wait_until
+from tests.support.gateway import BASE_DOMAIN, DEFAULT_TIMEOUTS, Cluster, Gateway, Sidecar, wait_until
 from tests.support.servers import Server
 from tests.support.upstreams import Connection, Request, Upstream, each
 
@@ -151,7 +151,7 @@ def slow(args: argparse.Namespace) -> int:
 def frozen(_: argparse.Namespace) -> int:
     """A host, the gateway and all of the owner's cluster, one after the other, under load."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        settings = {**USUAL, "rate_limits": {"requests": 1_000_000}}
+        settings = {**DEFAULT_TIMEOUTS, "rate_limits": {"requests": 1_000_000}}
         clusters = stack.enter_context(Federation(Path(folder), IDS, settings=settings))
         app = clusters.app(OWNER)
         upstreams = [Upstream(each(_answer)) for _ in IDS]

@@ -22,7 +22,7 @@ from statistics import linear_regression, median
 from tests.e2e.drills.machine import MIB, descriptors, metrics, resident
 from tests.e2e.drills.paced import Paced, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host
-from tests.support.raw_http import BadAnswer
+from tests.support.raw_http import InvalidResponse
 from tests.support.upstreams import HANDSHAKE, Connection, accept
 
 MOST_SLOPE = 1.0
@@ -116,7 +116,7 @@ class Life:
         while not self._over.wait(wait * random.uniform(0.5, 1.5)):
             try:
                 what()
-            except (OSError, BadAnswer) as error:
+            except (OSError, InvalidResponse) as error:
                 self.wrong.append(f"{what.__name__}: {error!r}")
 
     def _come(self) -> None:
@@ -137,7 +137,7 @@ class Life:
         if self.counts["hosts"] % 2:
             host.stop()
         else:
-            self._cluster.beating.discard(host)
+            self._cluster.heartbeating.discard(host)
             host.upstream.close()
         self._cluster.hosts.remove(host)
 
@@ -150,7 +150,7 @@ class Life:
         """An ordinary request, which must be served."""
         self.counts["visits"] += 1
         target = random.choice(("/", "/slow", "/large"))
-        answer = self._gateway.ask(self._some_host(), target)
+        answer = self._gateway.request(self._some_host(), target)
         if answer.status != 200 or not answer.complete:
             self.wrong.append(f"visit: {answer.head[:60]!r}")
 
@@ -257,7 +257,7 @@ def drill(args: argparse.Namespace) -> Outcome:
         finally:
             life.stop()
         for host in paced.hosts:
-            cluster.beating.discard(host)
+            cluster.heartbeating.discard(host)
         paced.stop()
         until = time.monotonic() + 30
         while judge(samples, first, last := sample(gateway)) and time.monotonic() < until:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from tests.e2e.drills.machine import metrics
 from tests.e2e.drills.paced import Paced, Phase
-from tests.support.gateway import USUAL, Cluster, Gateway, Host, wait_until
+from tests.support.gateway import DEFAULT_TIMEOUTS, Cluster, Gateway, Host, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.relays import Relay
 from tests.support.servers import Valkey
@@ -60,7 +60,7 @@ class Greedy:
             for client in clients:
                 client.send(self._request)
                 at = time.monotonic()
-                status = client.answer().status
+                status = client.read_response().status
                 if status == 200:
                     self.admitted.append(at)
                 elif status != 429:
@@ -74,8 +74,8 @@ class Outage:
     """What is done to the store, and how it is undone."""
 
     name: str
-    begin: Callable[[Valkey, Relay], object]
-    end: Callable[[Valkey, Relay], object]
+    begin_sync: Callable[[Valkey, Relay], object]
+    end_sync: Callable[[Valkey, Relay], object]
 
 
 def _delay(seconds: float) -> Callable[[Valkey, Relay], None]:
@@ -86,7 +86,7 @@ def _delay(seconds: float) -> Callable[[Valkey, Relay], None]:
 
 
 def _say(*words: str) -> Callable[[Valkey, Relay], object]:
-    return lambda valkey, relay: valkey.ask(*words)
+    return lambda valkey, relay: valkey.request(*words)
 
 
 OUTAGES = (
@@ -114,11 +114,11 @@ class Trial:
         self.valkey = Valkey().start()
         self.relay = Relay(self.valkey.port)
         self.cluster = Cluster("store", enrolled=8)
-        changes = {**USUAL, "rate_limits": {"requests": 1_000_000_000, "window": WINDOW}}
+        changes = {**DEFAULT_TIMEOUTS, "rate_limits": {"requests": 1_000_000_000, "window": WINDOW}}
         self.gateways: list[Gateway] = []
         for _ in range(GATEWAYS):
             servers = [f"valkey://127.0.0.1:{self.relay.port}"]
-            usual = USUAL["store"]
+            usual = DEFAULT_TIMEOUTS["store"]
             assert isinstance(usual, Mapping)
             store = {**usual, "servers": servers}
             gateway = PolicyGateway(
@@ -144,12 +144,12 @@ class Trial:
 def run(trial: Trial, outage: Outage, before: Phase) -> tuple[str, bool]:
     """One outage; returns its figure and whether it is good enough."""
     began = time.monotonic()
-    outage.begin(trial.valkey, trial.relay)
+    outage.begin_sync(trial.valkey, trial.relay)
     wait_until(trial.away)
     first = trial.paced.phase()
     time.sleep(trial.seconds)
     during = trial.paced.phase()
-    outage.end(trial.valkey, trial.relay)
+    outage.end_sync(trial.valkey, trial.relay)
     ended = time.monotonic()
     wait_until(lambda: not trial.away(), 20)
     back = time.monotonic() - ended

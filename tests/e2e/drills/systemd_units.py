@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Sidecar
-from tests.support.generations import Successor, end, exit_code, restore
+from tests.support.generations import Successor, signal_and_wait, exit_code, restore
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
@@ -110,8 +110,8 @@ def main() -> int:
             assert exit_code(gateways[-2]) == 0
         last = gateways[-1]
         restore([last], f"/api/v3/apps/{app}")
-        answers = [last.ask(f"{app}.{BASE_DOMAIN}").status for _ in range(REQUESTS)]
-        codes = [end(sidecar), end(last)]
+        answers = [last.request(f"{app}.{BASE_DOMAIN}").status for _ in range(REQUESTS)]
+        codes = [signal_and_wait(sidecar), signal_and_wait(last)]
         refused = sum(server.log().count("not permitted") for server in (*gateways, sidecar))
     good = answers.count(200)
     print(

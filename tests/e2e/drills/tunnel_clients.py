@@ -74,7 +74,7 @@ def leave() -> tuple[str, bool]:
             download = threading.Thread(target=lambda: got.append(_download(gateway, host)))
             download.start()
             asyncio.run(_leave(gateway.port, host.hostname, "/", CLIENTS))
-            wait_until(lambda: app.given_up == app.begun, what="the app to hear of each")
+            wait_until(lambda: app.given_up == app.begun, description="the app to hear of each")
             download.join()
             same = opened(gateway, host.host_id, began) == (2, 0)
         figure = f"{CLIENTS} clients left, {app.begun} had reached the app, it heard of"
@@ -85,7 +85,7 @@ def leave() -> tuple[str, bool]:
 
 
 def _download(gateway: Gateway, host: TunneledHost) -> int:
-    return len(gateway.ask(host.hostname, "/slow").body)
+    return len(gateway.request(host.hostname, "/slow").body)
 
 
 async def _leave(port: int, hostname: str, target: str, count: int) -> None:
@@ -128,10 +128,10 @@ def node() -> tuple[str, bool]:
             }
             with subprocess.Popen(["node", "-e", example], env={**os.environ, **told}) as process:
                 try:
-                    wait_until(lambda: gateway.ask(hostname).status == 200, what="node to serve")
+                    wait_until(lambda: gateway.request(hostname).status == 200, description="node to serve")
                     began = time.monotonic()
                     asyncio.run(_leave(gateway.port, hostname, "/endless", CLIENTS_OF_NODE))
-                    wait_until(lambda: gateway.ask(hostname).status == 200, what="a free stream")
+                    wait_until(lambda: gateway.request(hostname).status == 200, description="a free stream")
                     same = opened(gateway, host_id, began) == (1, 0)
                 finally:
                     process.kill()
@@ -162,10 +162,10 @@ def full() -> tuple[str, bool]:
                 client = held.enter_context(gateway.downstream())
                 client.send(f"GET /hang HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
             wait_until(lambda: len(host.upstream.requests) == STREAMS)
-            answers = [gateway.ask(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
+            answers = [gateway.request(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
             refused = sum(one.status == 503 and b'"saturated"' in one.body for one in answers)
             with tunneled(cluster, gateway, app=host.app):
-                answers = [gateway.ask(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
+                answers = [gateway.request(host.hostname, "/", _method(n)) for n in range(REQUESTS)]
             served = sum(one.status == 200 for one in answers)
             waiting = not release.is_set() and len(host.upstream.requests) == STREAMS
             release.set()
@@ -268,7 +268,7 @@ def far() -> tuple[str, bool]:
         url = f"http://127.0.0.1:{LongPath(gateway.port).port}"
         host = TunneledHost(cluster, "far", cluster.new_host_id(), _bulk, [url])
         wait_until(lambda: gateway.state(host.host_id) == "healthy")
-        gateway.in_table()
+        gateway.wait_for_routing_table()
         port = LongPath(plain.port).port
         shares = []
         for method in ("GET", "POST"):

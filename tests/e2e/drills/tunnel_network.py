@@ -166,12 +166,12 @@ def _use_scripted(gateway: Gateway, hostname: str) -> dict[str, object]:
         with contextlib.suppress(OSError):
             while not client.readable(0):
                 client.send(PIECE[:65_536])
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
         found["early"] = answer.status, answer.body, answer.complete
     with gateway.downstream() as client:
         fields = "TE: trailers\r\nTrailer: X-Up\r\nTransfer-Encoding: chunked\r\n\r\n"
         client.send(f"POST / {head}{fields}2\r\nup\r\n0\r\nX-Up: 1\r\n\r\n".encode())
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
         found["trailers"] = answer.body.lower(), str(answer.trailers).lower()
     return found
 
@@ -192,7 +192,7 @@ def apps() -> tuple[str, bool]:
         hosts = [site.host(home, port) for port in (far.port, scripted.port)]
         for host in hosts:
             host.wait_ready()
-        wait_until(lambda: gateway.ask(f"near.{BASE_DOMAIN}").status == 200)
+        wait_until(lambda: gateway.request(f"near.{BASE_DOMAIN}").status == 200)
         seen = []
         direct_ones = f"near.{BASE_DOMAIN}", direct.hostname
         for demo, other in (direct_ones, [host.hostname for host in hosts]):
@@ -250,7 +250,7 @@ def frozen() -> tuple[str, bool]:
 
         def is_back(host: DialingHost, moment: float) -> bool:
             _, fresh = opened(gateway, host.host_id, moment)
-            return fresh > 0 and gateway.ask(host.hostname).status == 200
+            return fresh > 0 and gateway.request(host.hostname).status == 200
 
         back = 0
         parts = {"hosts": _stopped(hosts), "paths": _lossy(homes), "gateway": _stopped([gateway])}
@@ -317,7 +317,7 @@ def proxied() -> tuple[str, bool]:
         wait_until(lambda: "status 407" in stranger.log())
         proven = f"HTTPS_PROXY=http://far:s3cret@{proxy}"
         host = site.host(home, upstream.port, "env", proven, *clock).wait_ready()
-        served = sum(site.gateway.ask(host.hostname).status == 200 for _ in range(100))
+        served = sum(site.gateway.request(host.hostname).status == 200 for _ in range(100))
     return f"{served} of 100 requests served through the proxy, by a host in 1970", served == 100
 
 

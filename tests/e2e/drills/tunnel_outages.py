@@ -23,7 +23,7 @@ from pathlib import Path
 from smartgw.features.hosts.tokens import SECRET_BYTES, digest_of, token_text
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
 from tests.support.generations import metric
-from tests.support.raw_http import BadAnswer
+from tests.support.raw_http import InvalidResponse
 from tests.support.relays import Relay
 from tests.support.restarting_gateway import KeepingGateway
 from tests.support.servers import Nats
@@ -64,7 +64,7 @@ def away() -> tuple[str, bool]:
         urls = [f"http://127.0.0.1:{relay.port}"]
         host = TunneledHost(cluster, "far", "far", serve, urls, tunnels=1)
         stack.callback(host.end)
-        wait_until(lambda: gateway.ask(host.hostname).status == 200)
+        wait_until(lambda: gateway.request(host.hostname).status == 200)
         cluster.nats.kill()
         back = 0
         for _ in range(CUTS):
@@ -74,9 +74,9 @@ def away() -> tuple[str, bool]:
                 time.sleep(0.02)
             wait_until(
                 lambda moment=moment: opened(gateway, "far", moment) == (0, 1),  # type: ignore[misc]
-                what="a new tunnel",
+                description="a new tunnel",
             )
-            back += gateway.ask(host.hostname).status == 200
+            back += gateway.request(host.hostname).status == 200
         print(f"{back} of {CUTS} cut tunnels came back without the bus", flush=True)
         gateway.terminate()
         gateway.spawn()
@@ -95,8 +95,8 @@ def _statuses(gateway: Gateway, hostname: str, over: Callable[[int], bool]) -> s
     seen = set()
 
     def is_over() -> bool:
-        with contextlib.suppress(OSError, BadAnswer):
-            status = gateway.ask(hostname).status
+        with contextlib.suppress(OSError, InvalidResponse):
+            status = gateway.request(hostname).status
             seen.add(status)
             return over(status)
         return False
@@ -122,15 +122,15 @@ def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:
     def ask() -> None:
         while not over.is_set():
             sent.append(f"/{len(sent)}")
-            gateway.ask(host.hostname, sent[-1])
+            gateway.request(host.hostname, sent[-1])
             time.sleep(0.005)
 
     client = threading.Thread(target=ask)
     try:
-        wait_until(lambda: gateway.ask(host.hostname, "/0").status == 200)
+        wait_until(lambda: gateway.request(host.hostname, "/0").status == 200)
         client.start()
         assert gateway.internal(path, "DELETE")[0] == 204
-        wait_until(lambda: gateway.known(name).get("last_tunnel_end") == "revoked")
+        wait_until(lambda: gateway.host_record(name).get("last_tunnel_end") == "revoked")
         allowed = {target.encode() for target in sent}
         time.sleep(1.0)
         return allowed >= {request.raw_target for request in host.upstream.requests}

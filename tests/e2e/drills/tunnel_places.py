@@ -17,8 +17,8 @@ from collections.abc import Sequence
 
 from tests.e2e.drills.tunnels import CLIENTS, App, Load
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import end
-from tests.support.raw_http import Answer, BadAnswer, Downstream
+from tests.support.generations import signal_and_wait
+from tests.support.raw_http import RawResponse, InvalidResponse, Downstream
 from tests.support.servers import Nats, Server, free_port
 from tests.support.state_stores import BUCKET
 from tests.support.tunnel_hosts import DialingHost
@@ -67,24 +67,24 @@ listen hosts
         return [program, "-db", "-f", str(config)]
 
     def ready(self) -> bool:
-        with contextlib.suppress(OSError, BadAnswer), self._connect() as client:
+        with contextlib.suppress(OSError, InvalidResponse), self._connect() as client:
             client.send(b"GET / HTTP/1.1\r\nHost: nobody.test\r\n\r\n")
-            return client.answer().status > 0
+            return client.read_response().status > 0
         return False
 
     def _connect(self) -> Downstream:
         return Downstream(("127.0.0.1", self.port))
 
-    def ask(self, hostname: str, raw_target: str, method: str) -> Answer:
+    def request(self, hostname: str, raw_target: str, method: str) -> RawResponse:
         """Send a request. As browsers do, send a read again whose connection has ended."""
         for _ in range(2 if method == "GET" else 1):
-            with contextlib.suppress(OSError, BadAnswer), self._connect() as client:
+            with contextlib.suppress(OSError, InvalidResponse), self._connect() as client:
                 head = f"{method} {raw_target} HTTP/1.1\r\nHost: {hostname}\r\n"
                 client.send(f"{head}Content-Length: 0\r\n\r\n".encode())
-                answer = client.answer(method)
+                answer = client.read_response(method)
                 if answer.complete:
                     return answer
-        return Answer(0, b"", [], b"")
+        return RawResponse(0, b"", [], b"")
 
 
 def _await_hosts(gateway: Gateway) -> None:
@@ -94,7 +94,7 @@ def _await_hosts(gateway: Gateway) -> None:
         hosts = gateway.hosts().values()
         return Counter(tunnel["replica"] for host in hosts for tunnel in host["tunnels"])
 
-    wait_until(lambda: places().total() == 2 * HOSTS * WORKERS, what=lambda: places())
+    wait_until(lambda: places().total() == 2 * HOSTS * WORKERS, description=lambda: places())
 
 
 def change() -> tuple[str, bool]:
@@ -124,14 +124,14 @@ def change() -> tuple[str, bool]:
         for gateway in cluster.gateways:
             for number in range(REQUESTS):
                 method = ("GET", "POST")[number % 2]
-                failed += gateway.ask(host.hostname, "/each", method).status != 200
+                failed += gateway.request(host.hostname, "/each", method).status != 200
         print(f"{REQUESTS} requests to each of {GATEWAYS} gateways, {failed} failed", flush=True)
         with Load(balancer, host.hostname) as load:
             cluster.start(made[GATEWAYS])
             _await_hosts(made[GATEWAYS])
             load.tell("a fourth has joined")
             cluster.gateways.remove(made[0])
-            assert end(made[0]) == 0
+            assert signal_and_wait(made[0]) == 0
             load.tell("one has left")
             made[1].kill()
             time.sleep(AWAY_SECONDS)
@@ -161,7 +161,7 @@ def source() -> tuple[str, bool]:
         host = DialingHost(cluster, "far", cluster.new_host_id(), upstream.port, url)
         stack.callback(host.stop)
         host.spawn()
-        wait_until(lambda: "did not reach these gateways" in host.log(), what=host.log)
+        wait_until(lambda: "did not reach these gateways" in host.log(), description=host.log)
         wait_until(lambda: any("tunnels_missing" in gateway.problems() for gateway in made))
     return "the host's log and status name the gateway that was not met", True
 

@@ -18,8 +18,8 @@ from typing import Protocol, Self
 
 from tests.bench import proc
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.generations import end
-from tests.support.raw_http import Answer
+from tests.support.generations import signal_and_wait
+from tests.support.raw_http import RawResponse
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE
 from tests.support.tunnel_hosts import DialingHost, TunneledHost
@@ -53,7 +53,7 @@ class Asked(Protocol):
     @property
     def port(self) -> int: ...
 
-    def ask(self, hostname: str, raw_target: str, method: str) -> Answer: ...
+    def request(self, hostname: str, raw_target: str, method: str) -> RawResponse: ...
 
 
 class Load:
@@ -93,9 +93,9 @@ class Load:
             number += 1
             method = random.choice(("GET", "POST"))
             target = f"/{method}/{self._gateway.port}/{client}/{number}"
-            answer = self._gateway.ask(self._hostname, target, method)
+            answer = self._gateway.request(self._hostname, target, method)
             status = answer.status if answer.complete else 0
-            self.found[target] = status, answer.one("x-smartgw-request-sent")
+            self.found[target] = status, answer.header("x-smartgw-request-sent")
             if status != 200:
                 reason = re.search(rb'"reason": *"(\w+)"', answer.body)
                 self.errors[f"{status} {reason[1].decode() if reason else ''}"] += 1
@@ -182,7 +182,7 @@ def restarts(count: int) -> tuple[str, bool]:
         with Load(gateway, f"{served}.{BASE_DOMAIN}") as load:
             for _ in range(RESTARTS):
                 following = started()
-                assert end(running) == 0, running.log()
+                assert signal_and_wait(running) == 0, running.log()
                 running.stop()
                 running = following
             wait_until(lambda: len(load.found) >= count, 10 * PATIENCE)
@@ -222,7 +222,7 @@ def _spent(gateway: Gateway, hostname: str, count: int) -> float:
         with gateway.downstream() as client:
             for _ in range(count // CLIENTS):
                 client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-                assert client.answer().status == 200
+                assert client.read_response().status == 200
 
     threads = [threading.Thread(target=ask) for _ in range(CLIENTS)]
     before = proc.cpu_seconds([gateway.pid])

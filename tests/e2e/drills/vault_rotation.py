@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
-from tests.support.generations import QUICK, Successor, clean, handing_over
-from tests.support.raw_http import BadAnswer
+from tests.support.generations import FAST_SHUTDOWN, Successor, clean_up_gateways, gateway_with_handover
+from tests.support.raw_http import InvalidResponse
 from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream
 
@@ -59,10 +59,10 @@ class Clients:
                     pass
                 with TlsDownstream(at, self._hostname, context=self._trusting) as client:
                     client.send(f"GET / HTTP/1.1\r\nHost: {self._hostname}\r\n\r\n".encode())
-                    status = client.answer().status
+                    status = client.read_response().status
                     if status != 200:
                         self.failed.append(f"status {status}")
-            except (OSError, BadAnswer) as error:
+            except (OSError, InvalidResponse) as error:
                 self.failed.append(repr(error))
             self.served += 1
 
@@ -104,13 +104,13 @@ def drill(folder: Path) -> tuple[str, bool]:
     try:
         for number, port in enumerate(ports):
             changes = {
-                **QUICK,
+                **FAST_SHUTDOWN,
                 "listen": {"https": [f"127.0.0.1:{port}"]},
                 "acme": {"directories": ["local"]},
                 "encryption": {"key_file": str(old)},
                 "state": {"bucket": "smartgw", "dir": str(folder / f"state-{number}")},
             }
-            generations.append(handing_over(cluster, changes))
+            generations.append(gateway_with_handover(cluster, changes))
         cluster.gateways = generations[:]
         host = cluster.host()
         for number in range(DOMAINS):
@@ -143,7 +143,7 @@ def drill(folder: Path) -> tuple[str, bool]:
         if clients is not None:
             clients.stop()
         cluster.gateways = []
-        clean(*reversed(generations))
+        clean_up_gateways(*reversed(generations))
         cluster.stop()
         cluster.nats.stop()
 

@@ -198,7 +198,7 @@ class Load:
         """Ask on new connections, for about as long as a gateway takes to start and take over."""
 
         async def ask(app: str) -> None:
-            answer = await asyncio.to_thread(gateway.ask, f"{app}.{BASE_DOMAIN}", "/echo")
+            answer = await asyncio.to_thread(gateway.request, f"{app}.{BASE_DOMAIN}", "/echo")
             assert answer.status == 200, answer.status
 
         for number in range(times):
@@ -286,7 +286,7 @@ async def drill(fleet: Fleet) -> int:
         load.over = True
         await clients
         readers = [*fleet.gateways, fleet.newcomer(fleet.old), fleet.newcomer(fleet.new)]
-        wait_until(lambda: len(set(map(_digest, readers[:-1]))) == 1, what="one digest")
+        wait_until(lambda: len(set(map(_digest, readers[:-1]))) == 1, description="one digest")
         lost = {path for gateway in readers for path in await load.lost(gateway)}
     # The demo's app appends one byte for each write.
     counted = sum(file.stat().st_size for file in fleet.folder.glob("*.count"))

@@ -67,8 +67,8 @@ class Loads:
                     (self.status(gateway)["zones"], self.status(gateway)["records"])
                     == (zones, records)
                 ),
-                within=120.0,
-                what=f"{zones} zones, {records} records",
+                timeout=120.0,
+                description=f"{zones} zones, {records} records",
             )
 
     def change(self, host: str, zone: str) -> None:

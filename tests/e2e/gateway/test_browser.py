@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.browser import Chromium
-from tests.support.demo_page import DemoHost, use
+from tests.support.demo_page import DemoHost, exercise_demo_page
 from tests.support.gateway import BROWSER_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.servers import free_port
 from tests.support.tls import write_certificate
@@ -18,7 +18,7 @@ from tests.support.tls import write_certificate
 def demo_host(cluster: Cluster, gateway: Gateway) -> Iterator[DemoHost]:
     """A verified host of the demo app."""
     with DemoHost(cluster, cluster.new_host_id(), cluster.new_app("shop"), gateway) as host:
-        gateway.in_table()
+        gateway.wait_for_routing_table()
         yield host
 
 
@@ -28,7 +28,7 @@ async def test_demo_page_in_a_browser(
     """12.3: the page, counter, server-sent events and WebSocket all work in a browser."""
     url = f"http://{demo_host.app}.{BROWSER_DOMAIN}:{gateway.port}/"
     async with chromium.page(url) as page:
-        await use(page, demo_host)
+        await exercise_demo_page(page, demo_host)
 
 
 async def test_demo_page_by_http2(
@@ -42,11 +42,11 @@ async def test_demo_page_by_http2(
     secure = cluster.gateway({"listen": {"https": [f"127.0.0.1:{port}"]}, "certs": certs})
     try:
         wait_until(lambda: secure.state(demo_host.host_id) == "healthy")
-        secure.in_table()
+        secure.wait_for_routing_table()
         with browser:
             url = f"https://{demo_host.app}.{BROWSER_DOMAIN}:{port}/"
             async with browser.page(url) as page:
-                await use(page, demo_host)
+                await exercise_demo_page(page, demo_host)
                 hop = "performance.getEntriesByType('navigation')[0].nextHopProtocol"
                 assert await page.evaluate(hop) == "h2"
     finally:
@@ -57,6 +57,6 @@ async def test_our_error_in_a_browser(gateway: Gateway, chromium: Chromium) -> N
     """3.10: a browser gets a small page that names the reason and the request id."""
     url = f"http://nobody.{BROWSER_DOMAIN}:{gateway.port}/"
     async with chromium.page(url) as page:
-        text = await page.until("document.body?.innerText")
+        text = await page.wait_for("document.body?.innerText")
         assert "unknown_host" in text
         assert await page.evaluate("document.contentType") == "text/html"

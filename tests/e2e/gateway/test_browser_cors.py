@@ -77,7 +77,7 @@ async def page(
     """A page on the allowed origin."""
     make_host(app=PAGE)
     async with chromium.page(url(shared, PAGE)) as page:
-        await page.until(LOADED)
+        await page.wait_for(LOADED)
         yield page
 
 
@@ -116,7 +116,7 @@ async def test_refused_origin(
     """3.9: other origins can read nothing, and preflighted requests are never sent."""
     make_host(app=STRANGER)
     async with chromium.page(url(shared, STRANGER)) as page:
-        await page.until(LOADED)
+        await page.wait_for(LOADED)
         assert await fetched(page, url(shared, API)) == {"error": "TypeError"}
         refused = await fetched(page, url(shared, API, "/refused"), method="DELETE")
         assert refused == {"error": "TypeError"}
@@ -147,7 +147,7 @@ async def test_preflight_is_cached(
         assert answer["status"] == 200
         assert json.loads(answer["body"]) == {"method": "PUT", "cookie": "", "x_asked": "yes"}
     assert [request.method for request in host.upstream.requests] == ["PUT"] * 3
-    wait_until(lambda: len(logged(log, "/cached")) >= 4, what="the lines in the log")
+    wait_until(lambda: len(logged(log, "/cached")) >= 4, description="the lines in the log")
     assert logged(log, "/cached") == ["OPTIONS", "PUT", "PUT", "PUT"]
 
 

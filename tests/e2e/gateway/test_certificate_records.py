@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from tests.support.gateway import (
     BASE_DOMAIN,
     BROWSER_DOMAIN,
@@ -109,7 +109,7 @@ def test_whoever_writes_into_the_bucket_stops_no_gateway(gateways: dict[int, Gat
     gateway = next(iter(gateways.values()))
     wait_until(lambda: served(gateway))
     before = ordered(gateways)
-    foreign = new_authority("Foreign", "com", time.time()).root.decode()
+    foreign = new_local_ca("Foreign", "com", time.time()).root.decode()
     written = {
         "certificates.zz": b"{}",
         certificate_key("a.example.com"): b'{"v":1,"names":[],"answers":[]}',
@@ -117,7 +117,7 @@ def test_whoever_writes_into_the_bucket_stops_no_gateway(gateways: dict[int, Gat
         root_key(BASE_DOMAIN): json.dumps({"v": 1, "key": "", "root": foreign}).encode(),
     }
     for key, value in written.items():
-        gateway.cluster.bus.publish(f"$KV.smartgw-certs.{key}", value)
+        gateway.cluster.publisher.publish(f"$KV.smartgw-certs.{key}", value)
     wait_until(lambda: ordered(gateways) > before and served(gateway))
     assert listed(gateway)["roots"].keys() == {BROWSER_DOMAIN}
     gateway.terminate()

@@ -74,7 +74,7 @@ async def signed_in(chromium: Chromium, gateway: Gateway, *options: str) -> Asyn
     """Open the dashboard using its sign-in link."""
     async with chromium.page("about:blank") as page:
         await page.command("Page.navigate", url=link_to(gateway, *options))
-        await page.until("!!document.querySelector('#chart canvas')")
+        await page.wait_for("!!document.querySelector('#chart canvas')")
         yield page
 
 
@@ -92,7 +92,7 @@ async def test_the_page_shows_what_is_wrong(
         wait_until(lambda: "config_rejected" in gateway.problems())
         async with signed_in(chromium, gateway) as page:
             assert "#code=" not in await page.evaluate("location.href")
-            problem = await page.until("document.querySelector('.warning')?.innerText")
+            problem = await page.wait_for("document.querySelector('.warning')?.innerText")
             assert "nonsense: is not a known setting" in problem
             assert "Next: Fix the file" in problem
             # 17.17: severity uses a symbol and a label, not just a color (Kubernetes dashboard
@@ -101,12 +101,12 @@ async def test_the_page_shows_what_is_wrong(
             gateway.config.write_text(text)
             gateway.kill()
             stale = "document.querySelector('.stale')?.innerText"
-            assert "not responding" in await page.until(f"{stale}?.endsWith('s ago.') && {stale}")
+            assert "not responding" in await page.wait_for(f"{stale}?.endsWith('s ago.') && {stale}")
             gateway.start()
-            await page.until(f"{HEADING} == 'No problems.'")
+            await page.wait_for(f"{HEADING} == 'No problems.'")
             assert await page.evaluate(stale) is None
         async with chromium.page(f"http://127.0.0.1:{gateway.internal_port}/") as another:
-            await another.until(f"{HEADING}?.includes('not signed in')")
+            await another.wait_for(f"{HEADING}?.includes('not signed in')")
 
 
 async def test_everybody_can_use_the_page(
@@ -129,18 +129,18 @@ async def test_everybody_can_use_the_page(
             await page.command("Emulation.setEmulatedMedia", features=preferred)
             for view in (*VIEWS, *details):
                 await page.evaluate(f"location.hash = {view!r}")
-                await page.until("!document.querySelector('main').innerText.includes('Loading.')")
+                await page.wait_for("!document.querySelector('main').innerText.includes('Loading.')")
                 found = "axe.run().then(found => found.violations.map(one => one.id))"
                 assert await page.evaluate(found) == [], (scheme, view)
                 assert await page.evaluate("document.documentElement.scrollWidth") == 360, view
         await page.press("3")
-        await page.until(f"{HEADING} == 'Hosts' && !!document.querySelector('#filter')")
+        await page.wait_for(f"{HEADING} == 'Hosts' && !!document.querySelector('#filter')")
         await page.press("f", *host.host_id)
-        await page.until(f"location.hash.endsWith('match={host.host_id}')")
+        await page.wait_for(f"location.hash.endsWith('match={host.host_id}')")
         await page.press("Tab", "Tab", "Enter")
-        await page.until("document.querySelector('th').ariaSort == 'descending'")
+        await page.wait_for("document.querySelector('th').ariaSort == 'descending'")
         await page.press("/", *host.hostname, "Enter")
-        await page.until("document.body.innerText.includes('A host in this cluster serves')")
+        await page.wait_for("document.body.innerText.includes('A host in this cluster serves')")
         await page.press("Tab", "?")
         assert await page.evaluate("document.querySelector('#keys').open")
         await page.press("Escape")
@@ -157,11 +157,11 @@ async def test_an_update_takes_nothing_away(
     async with signed_in(chromium, gateway) as page:
         await page.evaluate("location.hash = 'hosts'")
         row = f"document.querySelector('a[href=\"#hosts/{hosts[1].host_id}\"]')"
-        await page.until(f"!!{row}")
+        await page.wait_for(f"!!{row}")
         await page.evaluate(f"{row}.focus(); scrollTo(0, 40)")
         place = await page.evaluate("scrollY")
         await page.evaluate(UPDATES)
-        await page.until("document.title == 'over'")
+        await page.wait_for("document.title == 'over'")
         assert await page.evaluate(f"{FOCUS} == {row}")
         assert await page.evaluate("scrollY") == place
 
@@ -175,13 +175,13 @@ async def test_buttons_say_what_would_happen(
     async with signed_in(chromium, gateway, "--write") as page:
         await page.evaluate(f"location.hash = 'hosts/{host.host_id}'")
         button = "document.querySelector('dl button')"
-        assert await page.until(f"{button}?.textContent") == f"Drain {host.host_id}"
+        assert await page.wait_for(f"{button}?.textContent") == f"Drain {host.host_id}"
         await page.evaluate(f"{button}.click()")
         effect = await page.evaluate("document.querySelector('#effect').textContent")
         assert "no new callers" in effect
         assert gateway.state(host.host_id) == "healthy"
         await page.evaluate("document.querySelector('#do').click()")
-        assert await page.until(f"{button}?.textContent == 'Undrain {host.host_id}'")
+        assert await page.wait_for(f"{button}?.textContent == 'Undrain {host.host_id}'")
         assert gateway.state(host.host_id) == "drained"
 
 
@@ -202,11 +202,11 @@ async def test_a_page_knows_routes_tunnels_and_changes(chromium: Chromium) -> No
                     ("changes/audit", "rules.create"),
                 ):
                     await page.evaluate(f"location.hash = {view!r}")
-                    await page.until(f"{MAIN}.innerText.includes({text!r})")
+                    await page.wait_for(f"{MAIN}.innerText.includes({text!r})")
                 # The oldest entry is listed last.
                 await page.evaluate("[...document.querySelectorAll('main th a')].pop().click()")
-                await page.until(f"{HEADING} == 'app.create of {host.app}'")
-                await page.until(f"{MAIN}.innerText.includes('limit')")
+                await page.wait_for(f"{HEADING} == 'app.create of {host.app}'")
+                await page.wait_for(f"{MAIN}.innerText.includes('limit')")
                 # 17.16: a hidden tab sends no requests (linkerd2 3773) and holds none of the
                 # browser's six connections (freenet-core 5213).
                 assert await page.evaluate(HIDE) == [True]
@@ -230,7 +230,7 @@ async def test_more_windows_than_the_browser_has_connections(
             gateway.config.write_text(f"{gateway.config.read_text()}\n[nonsense]\n")
             gateway.signal(signal.SIGHUP)
             for page in pages:
-                await page.until(f"{MAIN}.innerText.includes('nonsense: is not a known setting')")
+                await page.wait_for(f"{MAIN}.innerText.includes('nonsense: is not a known setting')")
                 await page.command("Page.navigate", url="about:blank")
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession, WSMsgType
 
-from tests.support.demo import Demo, ask, is_open, left_by, pids
+from tests.support.demo import Demo, demo_request, is_open, leaked_resources, pids
 from tests.support.gateway import wait_until
 from tests.support.programs import run
 from tests.support.servers import PATIENCE, alive
@@ -31,7 +31,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
 
 def test_demo_json_says_what_runs_where(demo: Demo) -> None:
     """12.2: demo.json is written before READY, with null for components not yet started."""
-    facts = demo.facts()
+    facts = demo.manifest()
     (cluster,) = facts.pop("clusters")
     assert list(facts.pop("tokens")) == ["service", "session", "caller", "key"]
     assert facts == {
@@ -47,13 +47,13 @@ def test_demo_json_says_what_runs_where(demo: Demo) -> None:
         *("id", "http", "https", "internal", "api_hostname", "nats", "valkey", "dns", "pids")
     ]
     assert all(is_open(cluster[key]) for key in ("http", "https", "internal", "nats"))
-    assert all(map(alive, pids(demo.facts())))
+    assert all(map(alive, pids(demo.manifest())))
     assert list(cluster["pids"]["hosts"]) == ["east-1", "east-2"]
 
 
 def test_it_prints_lines_to_copy_and_pages_to_open(demo: Demo) -> None:
     """12.1: the demo prints commands to copy and pages to open, followed by READY."""
-    port = demo.facts()["clusters"][0]["http"].rpartition(":")[2]
+    port = demo.manifest()["clusters"][0]["http"].rpartition(":")[2]
     text = "".join(demo.lines)
     assert f"  http://shop.smart-app.localhost:{port}/\n" in text
     assert f"  curl http://shop.smart-app.localhost:{port}/echo " in text
@@ -65,7 +65,7 @@ def test_it_prints_lines_to_copy_and_pages_to_open(demo: Demo) -> None:
 
 def test_it_serves_https(demo: Demo) -> None:
     """9.1, 12.2: the demo serves HTTP/2 with a certificate from its CA (`ca` in demo.json)."""
-    facts = demo.facts()
+    facts = demo.manifest()
     port = int(facts["clusters"][0]["https"].rpartition(":")[2])
     context = ssl.create_default_context(cafile=facts["ca"])
     context.set_alpn_protocols(["h2"])
@@ -81,7 +81,7 @@ def test_it_serves_https(demo: Demo) -> None:
 @pytest.mark.needs("dig")
 def test_names_of_apps_resolve(demo: Demo) -> None:
     """12.1, 8.4: every app hostname resolves, over both DNS and HTTP."""
-    port = demo.facts()["clusters"][0]["dns"].rpartition(":")[2]
+    port = demo.manifest()["clusters"][0]["dns"].rpartition(":")[2]
     wire = ["dig", "@127.0.0.1", "-p", port, "shop.smart-app.localhost", "+short"]
     done = subprocess.run(wire, capture_output=True, text=True, timeout=PATIENCE)
     assert done.stdout == "127.0.0.1\n"
@@ -96,8 +96,8 @@ def test_names_of_apps_resolve(demo: Demo) -> None:
 def test_ready_is_ready(tmp_path: Path) -> None:
     """12.1, 11.3: when READY is printed the gateway is ready, and an unknown hostname is a 404."""
     with Demo(tmp_path, "--port", "0", "--hosts", "1", "--clusters", "1") as demo:
-        facts = demo.ready().facts()
-        assert ask(facts, "/", app="nobody")[0] == 404
+        facts = demo.ready().manifest()
+        assert demo_request(facts, "/", app="nobody")[0] == 404
         demo.process.terminate()
         demo.process.communicate(timeout=PATIENCE)
 
@@ -110,7 +110,7 @@ def test_secrets_are_for_their_owner_alone(demo: Demo) -> None:
 
 def test_the_tokens_count(demo: Demo) -> None:
     """12.2, 10.1: demo.json has a service token and a session token without control access."""
-    facts = demo.facts()
+    facts = demo.manifest()
     statuses = {
         role: api(facts, "/api/v3/status", {"Authorization": f"Bearer {token}"})
         for role, token in facts["tokens"].items()
@@ -134,8 +134,8 @@ def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
         return output
 
     def status(facts: dict[str, Any]) -> int:
-        wait_until(lambda: ask(facts, "/echo")[0] != 200, what="the suspension to apply")
-        return ask(facts, "/echo")[0]
+        wait_until(lambda: demo_request(facts, "/echo")[0] != 200, description="the suspension to apply")
+        return demo_request(facts, "/echo")[0]
 
     for again in (False, True):
         with Demo(tmp_path, *options) as demo:
@@ -146,8 +146,8 @@ def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
             assert states == {"shop": "suspended" if again else "active", **others}
             if not again:
                 assert "shop is suspended" in apps("suspend", "shop")
-            assert status(demo.facts()) == 503
-            keys.add(demo.facts()["tokens"]["key"])
+            assert status(demo.manifest()) == 503
+            keys.add(demo.manifest()["tokens"]["key"])
             demo.process.terminate()
             demo.process.communicate(timeout=PATIENCE)
     assert len(keys) == 1
@@ -166,7 +166,7 @@ def api(facts: dict[str, Any], path: str, fields: dict[str, str]) -> int:
 
 def test_the_page_shows_who_served_it(demo: Demo) -> None:
     """12.3: `/` shows the app ID, cluster, host ID, client address and a counter."""
-    status, body = ask(demo.facts(), "/", app="blog")
+    status, body = demo_request(demo.manifest(), "/", app="blog")
     text = body.decode()
     assert status == 200
     assert "<h1>blog</h1>" in text
@@ -178,7 +178,7 @@ def test_the_page_shows_who_served_it(demo: Demo) -> None:
 
 def test_echo_tells_the_request_as_it_came(demo: Demo) -> None:
     """12.3: `/echo` returns the method, raw target, ordered headers, body length and SHA-256."""
-    status, body = ask(demo.facts(), "/echo?a=%2F%27&", "PUT", body=b"abc")
+    status, body = demo_request(demo.manifest(), "/echo?a=%2F%27&", "PUT", body=b"abc")
     echo = json.loads(body)
     assert status == 200
     assert (echo["method"], echo["target"]) == ("PUT", "/echo?a=%2F%27&")
@@ -189,31 +189,31 @@ def test_echo_tells_the_request_as_it_came(demo: Demo) -> None:
 
 def test_the_counter_is_kept_per_cluster(demo: Demo) -> None:
     """12.3: `POST /counter` adds one and returns the count, whichever host serves it."""
-    counts = [json.loads(ask(demo.facts(), "/counter", "POST")[1])["count"] for _ in range(20)]
+    counts = [json.loads(demo_request(demo.manifest(), "/counter", "POST")[1])["count"] for _ in range(20)]
     assert counts == list(range(counts[0], counts[0] + 20))
 
 
 def test_a_host_dials_its_gateway(demo: Demo) -> None:
     """12.1, 13.1: the tunnel host starts after READY, and its app is served like any other."""
-    wait_until(lambda: ask(demo.facts(), "/echo", app="wiki")[0] == 200)
-    assert json.loads(ask(demo.facts(), "/echo", app="wiki")[1])["host_id"] == "laptop"
+    wait_until(lambda: demo_request(demo.manifest(), "/echo", app="wiki")[0] == 200)
+    assert json.loads(demo_request(demo.manifest(), "/echo", app="wiki")[1])["host_id"] == "laptop"
 
 
 def test_status_bytes_and_slow(demo: Demo) -> None:
     """12.3: `/slow?ms=`, `/status/<code>`, `/bytes/<n>`."""
-    facts = demo.facts()
-    assert ask(facts, "/status/418")[0] == 418
-    assert ask(facts, "/status/204") == (204, b"")
-    assert ask(facts, "/status/100")[0] == 400
-    assert len(ask(facts, "/bytes/200001")[1]) == 200_001
+    facts = demo.manifest()
+    assert demo_request(facts, "/status/418")[0] == 418
+    assert demo_request(facts, "/status/204") == (204, b"")
+    assert demo_request(facts, "/status/100")[0] == 400
+    assert len(demo_request(facts, "/bytes/200001")[1]) == 200_001
     began = time.monotonic()
-    assert ask(facts, "/slow?ms=150")[0] == 200
+    assert demo_request(facts, "/slow?ms=150")[0] == 200
     assert time.monotonic() - began >= 0.15
 
 
 async def test_events_and_websockets_pass(demo: Demo) -> None:
     """12.3: `/sse` sends one event per second, and `/ws` echoes WebSocket messages."""
-    facts = demo.facts()
+    facts = demo.manifest()
     origin = f"http://{facts['clusters'][0]['http']}"
     headers = {"Host": "shop.smart-app.localhost"}
     async with ClientSession(headers=headers) as session:
@@ -253,11 +253,11 @@ def test_one_demo_a_folder(demo: Demo) -> None:
 def test_the_end_leaves_no_process_and_no_port(tmp_path: Path, number: signal.Signals) -> None:
     """12.1: the demo runs until Ctrl-C and leaves no processes or open ports behind."""
     with Demo(tmp_path, "--port", "0", "--clusters", "1") as demo:
-        facts = demo.ready().facts()
+        facts = demo.ready().manifest()
         demo.process.send_signal(number)
         _, errors = demo.process.communicate(timeout=PATIENCE)
         assert demo.process.returncode == 0, errors
-        assert left_by(facts) == []
+        assert leaked_resources(facts) == []
         assert errors == ""
         assert not (tmp_path / "demo.json").exists()
 
@@ -265,16 +265,16 @@ def test_the_end_leaves_no_process_and_no_port(tmp_path: Path, number: signal.Si
 def test_sigkill_leaves_no_process_and_no_port(tmp_path: Path) -> None:
     """12.1: SIGKILL also cleans up, and the directory can be reused immediately."""
     with Demo(tmp_path, "--port", "0", "--clusters", "2", "--hosts", "1") as demo:
-        facts = demo.ready().facts()
+        facts = demo.ready().manifest()
         demo.process.kill()
         demo.process.wait()
         assert len(pids(facts)) == 8
-        assert left_by(facts) == []
+        assert leaked_resources(facts) == []
     with Demo(tmp_path, "--port", "0", "--hosts", "1", "--clusters", "1") as demo:
-        facts = demo.ready().facts()
+        facts = demo.ready().manifest()
         demo.process.terminate()
         demo.process.communicate(timeout=PATIENCE)
-        assert left_by(facts) == []
+        assert leaked_resources(facts) == []
 
 
 def test_a_taken_port_is_left_alone_and_a_dead_child_is_reported(tmp_path: Path) -> None:
@@ -282,7 +282,7 @@ def test_a_taken_port_is_left_alone_and_a_dead_child_is_reported(tmp_path: Path)
     with socket.create_server(("0.0.0.0", 0)) as taken:
         wanted = taken.getsockname()[1]
         with Demo(tmp_path, "--port", str(wanted), "--hosts", "1", "--clusters", "1") as demo:
-            facts = demo.ready().facts()
+            facts = demo.ready().manifest()
             used = facts["clusters"][0]["http"].removeprefix("127.0.0.1:")
             assert used != str(wanted)
             assert demo.lines[0].startswith(f"Some ports are in use: using {used} for {wanted}")

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.ownership.clusters import owner, parse
-from tests.support.demo import Demo, ask, ask_fully, left_by, pids
+from tests.support.demo import Demo, demo_request, demo_request_with_headers, leaked_resources, pids
 from tests.support.gateway import wait_until
 from tests.support.programs import run
 from tests.support.servers import PATIENCE, alive
@@ -39,7 +39,7 @@ def internal(cluster: dict[str, Any], path: str) -> tuple[int, Any]:
 
 def test_three_clusters_by_default(demo: Demo) -> None:
     """12.1: each cluster gets a real nats-server, a gateway and hosts running demo apps."""
-    facts = demo.facts()
+    facts = demo.manifest()
     assert [cluster["id"] for cluster in facts["clusters"]] == IDS
     assert all(map(alive, pids(facts)))
     assert len(pids(facts)) == 12  # per cluster: a gateway, a host, NATS and Redis
@@ -49,11 +49,11 @@ def test_three_clusters_by_default(demo: Demo) -> None:
 
 def test_every_gateway_tells_the_same_clusters(demo: Demo) -> None:
     """4.1, 4.3: `/api/v3/discovery/clusters` is public and agrees across all gateways."""
-    facts = demo.facts()
+    facts = demo.manifest()
     lists = []
     for place, cluster in enumerate(facts["clusters"]):
-        status, public = ask(
-            facts, "/api/v3/discovery/clusters", app=f"api-{cluster['id']}", by=place
+        status, public = demo_request(
+            facts, "/api/v3/discovery/clusters", app=f"api-{cluster['id']}", cluster_index=place
         )
         assert status == 200
         assert json.loads(public) == internal(cluster, "/api/v3/discovery/clusters")[1]
@@ -68,7 +68,7 @@ def test_every_gateway_tells_the_same_clusters(demo: Demo) -> None:
 
 def test_it_says_how_to_see_affinity_and_failover(demo: Demo) -> None:
     """12.1: the output explains how to observe affinity and how to trigger a failover."""
-    facts = demo.facts()
+    facts = demo.manifest()
     text = "".join(demo.lines)
     west = facts["clusters"][2]["pids"]
     assert "west owns shop" in text
@@ -89,7 +89,7 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
 
     told = json.loads(say("owner", "shop", "blog", "--json"))
     assert told["owners"] == [
-        {"app_id": app["app_id"], "owner": app["owner"]} for app in demo.facts()["apps"]
+        {"app_id": app["app_id"], "owner": app["owner"]} for app in demo.manifest()["apps"]
     ]
     assert told["mode"] == "fresh"
 
@@ -133,11 +133,11 @@ def test_enroll_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_pat
 
 def test_one_counter_whoever_is_asked(demo: Demo) -> None:
     """4.2, 12.3: every gateway forwards to the owner cluster, so all see the same counter."""
-    facts = demo.facts()
-    counts = [json.loads(ask(facts, "/counter", "POST", by=n % 3)[1])["count"] for n in range(9)]
+    facts = demo.manifest()
+    counts = [json.loads(demo_request(facts, "/counter", "POST", cluster_index=n % 3)[1])["count"] for n in range(9)]
     assert counts == list(range(counts[0], counts[0] + 9))
     for place in range(3):
-        status, body, fields = ask_fully(facts, "/echo", by=place)
+        status, body, fields = demo_request_with_headers(facts, "/echo", cluster_index=place)
         assert (status, json.loads(body)["cluster"]) == (200, "west")
         assert "x-failover-cluster" not in fields
 
@@ -145,10 +145,10 @@ def test_one_counter_whoever_is_asked(demo: Demo) -> None:
 def revive(demo: Demo) -> None:
     """Restart the killed processes and wait until the owner responds again."""
     # The demo polls for exited child processes ten times a second.
-    wait_until(lambda: not all(map(alive, pids(demo.facts()))))
+    wait_until(lambda: not all(map(alive, pids(demo.manifest()))))
     time.sleep(0.3)
     demo.process.send_signal(signal.SIGUSR1)
-    wait_until(lambda: all(map(alive, pids(demo.facts()))))
+    wait_until(lambda: all(map(alive, pids(demo.manifest()))))
     wait_until(lambda: _cluster_of(demo) == ("west", None))
 
 
@@ -156,7 +156,7 @@ def _cluster_of(demo: Demo) -> tuple[str, str | None]:
     """Request shop through east, and return the serving cluster and the failover header."""
     time.sleep(0.1)  # keeps callers that poll within the rate limit
     try:
-        status, body, fields = ask_fully(demo.facts(), "/echo")
+        status, body, fields = demo_request_with_headers(demo.manifest(), "/echo")
     except OSError:
         return "", None
     return json.loads(body)["cluster"] if status == 200 else str(status), fields[FAILOVER]
@@ -164,26 +164,26 @@ def _cluster_of(demo: Demo) -> tuple[str, str | None]:
 
 def test_the_owners_bus_is_stopped(demo: Demo) -> None:
     """12.1: the servers form one NATS cluster, so the owner survives losing its own server."""
-    west = demo.facts()["clusters"][2]["pids"]
+    west = demo.manifest()["clusters"][2]["pids"]
     os.kill(west["nats"], signal.SIGKILL)
     for _ in range(20):
         assert _cluster_of(demo) == ("west", None)
-        assert ask(demo.facts(), "/counter", "POST")[0] == 200
+        assert demo_request(demo.manifest(), "/counter", "POST")[0] == 200
     revive(demo)
 
 
 @pytest.mark.parametrize("part", ["gateway", "hosts"])
 def test_the_owners_part_is_stopped(demo: Demo, part: str) -> None:
     """5: reads fail over to the local cluster, named in x-failover-cluster; writes never do."""
-    west = demo.facts()["clusters"][2]["pids"]
+    west = demo.manifest()["clusters"][2]["pids"]
     for pid in west["gateway"] if part == "gateway" else west["hosts"].values():
         os.kill(pid, signal.SIGKILL)
     wait_until(lambda: _cluster_of(demo) != ("west", None))
-    before = ask(demo.facts(), "/counter")[1]
+    before = demo_request(demo.manifest(), "/counter")[1]
     for _ in range(5):
         assert _cluster_of(demo) == ("east", "east")
-        assert ask(demo.facts(), "/counter", "POST")[0] in (502, 503)
-    assert ask(demo.facts(), "/counter")[1] == before
+        assert demo_request(demo.manifest(), "/counter", "POST")[0] in (502, 503)
+    assert demo_request(demo.manifest(), "/counter")[1] == before
     revive(demo)
 
 
@@ -197,7 +197,7 @@ def test_the_directory_can_be_changed(demo: Demo) -> None:
     def states() -> list[str]:
         return [
             internal(cluster, "/api/v3/discovery/clusters")[1]["clusters"][1]["state"]
-            for cluster in demo.facts()["clusters"]
+            for cluster in demo.manifest()["clusters"]
         ]
 
     try:
@@ -210,7 +210,7 @@ def test_the_directory_can_be_changed(demo: Demo) -> None:
 
 def test_what_ended_is_started_again_when_asked(demo: Demo) -> None:
     """12.1: a stopped component can be restarted, and demo.json lists the new process."""
-    before = demo.facts()
+    before = demo.manifest()
     north = before["clusters"][1]["pids"]
     for pid in (*north["gateway"], north["nats"], *north["hosts"].values()):
         os.kill(pid, signal.SIGKILL)
@@ -219,21 +219,21 @@ def test_what_ended_is_started_again_when_asked(demo: Demo) -> None:
     demo.process.send_signal(signal.SIGUSR1)
 
     def back() -> bool:
-        now = demo.facts()["clusters"][1]["pids"]
+        now = demo.manifest()["clusters"][1]["pids"]
         return not set(now["hosts"].values()) & set(north["hosts"].values()) and all(
-            map(alive, pids(demo.facts()))
+            map(alive, pids(demo.manifest()))
         )
 
     wait_until(back)
     wait_until(_serving(demo, 1))
-    kept = demo.facts()["clusters"]
+    kept = demo.manifest()["clusters"]
     assert [kept[n] for n in (0, 2)] == [before["clusters"][n] for n in (0, 2)]
 
 
 def _serving(demo: Demo, place: int) -> Callable[[], bool]:
     def serving() -> bool:
         try:
-            return ask(demo.facts(), "/echo", by=place)[0] == 200
+            return demo_request(demo.manifest(), "/echo", cluster_index=place)[0] == 200
         except OSError:
             return False
 
@@ -243,14 +243,14 @@ def _serving(demo: Demo, place: int) -> Callable[[], bool]:
 def test_three_clusters_leave_nothing_behind(tmp_path: Path) -> None:
     """12.1: Ctrl-C leaves no processes or open ports, including restarted ones."""
     with Demo(tmp_path, "--port", "0", "--hosts", "1") as demo:
-        facts = demo.ready().facts()
+        facts = demo.ready().manifest()
         os.kill(facts["clusters"][0]["pids"]["hosts"]["east-1"], signal.SIGKILL)
         wait_until(lambda: not alive(facts["clusters"][0]["pids"]["hosts"]["east-1"]))
         time.sleep(0.3)
         demo.process.send_signal(signal.SIGUSR1)
-        wait_until(lambda: demo.facts() != facts)
-        facts = demo.facts()
+        wait_until(lambda: demo.manifest() != facts)
+        facts = demo.manifest()
         demo.process.send_signal(signal.SIGINT)
         demo.process.communicate(timeout=PATIENCE)
         assert demo.process.returncode == 0
-        assert left_by(facts) == []
+        assert leaked_resources(facts) == []

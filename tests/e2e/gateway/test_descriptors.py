@@ -67,12 +67,12 @@ def test_silent_connections_to_other_listeners_cost_no_browser_an_answer(
         for number in range(SILENT):
             silent.enter_context(socket.create_connection(address, 10.0))
             if number % 3 == 0:
-                answers[gateway.ask(host.hostname, "/", "GET", "Connection: close").status] += 1
+                answers[gateway.request(host.hostname, "/", "GET", "Connection: close").status] += 1
         browsers = [silent.enter_context(gateway.downstream()) for _ in range(BROWSERS)]
         for browser in browsers:
             browser.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         for browser in browsers:
-            answers[browser.answer().status] += 1
+            answers[browser.read_response().status] += 1
         assert gateway.internal("/healthz")[0] == 200
         assert len(os.listdir(f"/proc/{gateway.pid}/fd")) < DESCRIPTORS
     assert answers == {200: SILENT // 3 + BROWSERS}

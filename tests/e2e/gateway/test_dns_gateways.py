@@ -18,7 +18,7 @@ from tests.support.dns.resolvers import Resolver
 from tests.support.dns.resolvers import address as resolve
 from tests.support.dns.zones import NS, SOA
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import PATIENCE, Nats, free_port
 
 ZONES = "/api/v3/dns/zones"
@@ -72,7 +72,7 @@ class Nameserver:
         self.gateway = gateway
         self.port = port
 
-    def call(self, method: str, path: str, body: object = None, *fields: str) -> Answer:
+    def call(self, method: str, path: str, body: object = None, *fields: str) -> RawResponse:
         """Call the API as a service. A string `body` is sent as a zone file."""
         sent = [f"Authorization: Bearer {issuing.token()}", *fields]
         data = b""
@@ -82,7 +82,7 @@ class Nameserver:
         elif body is not None:
             data = json.dumps(body).encode()
             sent.append("Content-Type: application/json")
-        return self.gateway.ask(issuing.API, path, method, *sent, body=data)
+        return self.gateway.request(issuing.API, path, method, *sent, body=data)
 
     def done(self, method: str, path: str, body: object = None, *fields: str) -> Any:
         """Call the API, check that the call succeeded, and return the response body."""
@@ -104,7 +104,7 @@ class Nameserver:
         """Send a query over HTTP."""
         query = urlencode({"name": name, "type": rdtype})
         field = f"Authorization: Bearer {issuing.token(role)}"
-        answer = self.gateway.ask(issuing.API, f"/api/v3/dns/resolve?{query}", "GET", field)
+        answer = self.gateway.request(issuing.API, f"/api/v3/dns/resolve?{query}", "GET", field)
         assert answer.status == 200, answer.body
         found: dict[str, Any] = json.loads(answer.body)
         return found

@@ -125,7 +125,7 @@ def test_neither_backup_nor_rollback_sets_keys_or_serials_back(
         assert main(["rollback", generation, "--endpoint", f"127.0.0.1:{gateway.internal_port}"])
         assert "can be rolled back" in capsys.readouterr().err
         rig.settled(zone)
-    wait_until(lambda: not ask(rig.ports[0], f"new.{zone}", "A").answer, what=gateway.log)
+    wait_until(lambda: not ask(rig.ports[0], f"new.{zone}", "A").answer, description=gateway.log)
     wait_until(lambda: rig.metric("smartgw_dns_invalid_zones") == [0, 0])
     for name in (zone, child):
         rig.settled(name)

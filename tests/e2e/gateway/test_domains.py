@@ -64,7 +64,7 @@ def expected(claim: dict[str, Any], proof: str) -> dict[str, str]:
 
 def served(cluster: Cluster, hostname: str) -> set[int]:
     """Return the statuses that the gateways respond with for this hostname."""
-    return {gateway.ask(hostname).status for gateway in cluster.gateways}
+    return {gateway.request(hostname).status for gateway in cluster.gateways}
 
 
 @pytest.mark.parametrize("proof", ["cname", "txt", "delegation"])

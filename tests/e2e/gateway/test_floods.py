@@ -20,7 +20,7 @@ from tests.e2e.drills.floods import Flooder, messages
 from tests.e2e.drills.machine import MIB, Peak, metrics, resident
 from tests.e2e.drills.resource_limits import Limited
 from tests.support.gateway import Cluster, Config, Gateway, Host, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection
 
@@ -59,14 +59,14 @@ class Others:
         self._request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
         self._over = threading.Event()
         self.slowest = 0.0
-        self.answers: list[Answer] = []
+        self.answers: list[RawResponse] = []
         self._thread = threading.Thread(target=self._run)
 
     def _run(self) -> None:
         while not self._over.wait(0.02):
             start = time.monotonic()
             self._client.send(self._request)
-            self.answers.append(self._client.answer())
+            self.answers.append(self._client.read_response())
             self.slowest = max(self.slowest, time.monotonic() - start)
 
     def __enter__(self) -> Others:
@@ -137,7 +137,7 @@ def test_a_slow_app_and_a_greedy_address(cluster: Cluster) -> None:
         greedy.add(90, addresses(1, 99), b"")
         many.look(0.5)
         greedy.look(0.2)
-        assert gateway.ask(other.hostname).status == 200
+        assert gateway.request(other.hostname).status == 200
         waiting = metrics(gateway)["smartgw_requests_in_flight"]
         slow.answer.set()
         many.look(1.0)
@@ -172,7 +172,7 @@ def idle() -> IdleSize:
     cluster = Cluster(enrolled=40)
     try:
         gateway = cluster.gateway()
-        assert gateway.ask(cluster.host().hostname).status == 200
+        assert gateway.request(cluster.host().hostname).status == 200
         pages = Path(f"/proc/{gateway.pid}/statm").read_text().split()
     finally:
         cluster.stop()
@@ -210,10 +210,10 @@ def test_too_little(cluster: Cluster, idle: IdleSize, scarce: str) -> None:
 
     with Others(gateway, other) as others:
         log = len(gateway.log())
-        wait_until(flood_until_shed, what="a connection to be refused")
+        wait_until(flood_until_shed, description="a connection to be refused")
         assert gateway.running
         many.close()
-        wait_until(lambda: _serves(gateway, other), what="an answer on a new connection")
+        wait_until(lambda: _serves(gateway, other), description="an answer on a new connection")
     assert many.answers["503"] == many.retry_after
     assert others.served
     assert resident(gateway) < idle.resident + headroom
@@ -222,7 +222,7 @@ def test_too_little(cluster: Cluster, idle: IdleSize, scarce: str) -> None:
 
 def _serves(gateway: Gateway, host: Host) -> bool:
     try:
-        return gateway.ask(host.hostname, timeout=2.0).status == 200
+        return gateway.request(host.hostname, timeout=2.0).status == 200
     except OSError:
         return False
 
@@ -247,7 +247,7 @@ def test_a_flood_on_the_bus(cluster: Cluster) -> None:
     assert sent * 0.99 - strangers <= known <= sent
     assert strangers <= 1_000
     assert now['smartgw_hosts{state="healthy"}'] == 5
-    assert gateway.ask(new.hostname).status == 200
+    assert gateway.request(new.hostname).status == 200
     assert others.served
     assert peak.grown < 32
     assert len(gateway.log()) - log < 4_000

@@ -13,7 +13,7 @@ import pytest
 
 from smartgw_hosts.ownership.clusters import epoch, owner
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Upstream, serve
@@ -41,13 +41,13 @@ class GuardedSidecar(Sidecar):
         words = [word for word in super().command() if word != "--raw"]
         return [*words, "--gateway", f"http://127.0.0.1:{self.asks.internal_port}"]
 
-    def write(self) -> Answer:
+    def write(self) -> RawResponse:
         """Send a write directly to the sidecar and return the response."""
         with Downstream(("127.0.0.1", self.port)) as client:
             client.send(
                 f"POST /w HTTP/1.1\r\nHost: {HOSTNAME}\r\nContent-Length: 0\r\n\r\n".encode()
             )
-            return client.answer("POST")
+            return client.read_response("POST")
 
 
 class Two:
@@ -113,7 +113,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Two]:
         made.tell("theirs")
         made.tell("knowing")
         for gateway in (made.theirs, made.knowing):
-            wait_until(partial(knows, gateway, IDS), what="the full list to load")
+            wait_until(partial(knows, gateway, IDS), description="the full list to load")
         for host in made.hosts.values():
             host.start()
         yield made
@@ -125,8 +125,8 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Two]:
 def two(started: Two) -> Two:
     """Reset the clusters so that the c1 host and all gateways but `stale` know the owner."""
     started.tell("stale", BEFORE)
-    wait_until(partial(knows, started.stale, BEFORE), what="the stale list to load")
-    wait_until(lambda: started.hosts["c1"].write().status == 421, what="the host has the list")
+    wait_until(partial(knows, started.stale, BEFORE), description="the stale list to load")
+    wait_until(lambda: started.hosts["c1"].write().status == 421, description="the host has the list")
     started.done()
     return started
 
@@ -141,17 +141,17 @@ def test_the_host_refuses_by_its_gateways_list(two: Two) -> None:
     """4.8: a host outside the owner cluster responds with 421 and does not run the write."""
     answer = two.hosts["c1"].write()
     assert answer.status == 421
-    assert answer.one("x-smartgw-owner") == f"c2; epoch={epoch(IDS)}"
+    assert answer.header("x-smartgw-owner") == f"c2; epoch={epoch(IDS)}"
     assert two.hosts["c2"].write().status == 200
     assert two.done() == ["c2"]
 
 
 def test_a_write_follows_the_421_to_the_owner(two: Two) -> None:
     """4.8: on a marked 421, the gateway refreshes its list and retries once at the owner."""
-    answers: list[Answer] = []
+    answers: list[RawResponse] = []
 
     def write() -> None:
-        answers.append(two.stale.ask(HOSTNAME, "/w", "POST", body=b"once"))
+        answers.append(two.stale.request(HOSTNAME, "/w", "POST", body=b"once"))
 
     asking = threading.Thread(target=write)
     asking.start()
@@ -160,20 +160,20 @@ def test_a_write_follows_the_421_to_the_owner(two: Two) -> None:
     asking.join(PATIENCE)
     (answer,) = answers
     assert answer.status == 200
-    assert answer.all("x-smartgw-owner") == []
+    assert answer.header_values("x-smartgw-owner") == []
     assert two.done() == ["c2"]
 
 
 def test_a_421_without_a_newer_list(two: Two) -> None:
     """4.8: without a newer list the client gets 503, and the write runs nowhere."""
-    answer = two.stale.ask(HOSTNAME, "/w", "POST", body=b"once")
+    answer = two.stale.request(HOSTNAME, "/w", "POST", body=b"once")
     assert answer.status == 503
     assert json.loads(answer.body)["error"]["reason"] == "owner_mismatch"
-    assert answer.all("x-smartgw-owner") == []
+    assert answer.header_values("x-smartgw-owner") == []
     assert two.done() == []
 
 
 def test_reads_are_served_anywhere(two: Two) -> None:
     """4.8: only writes are guarded, so a gateway with a stale list still serves reads."""
-    assert two.stale.ask(HOSTNAME).status == 200
+    assert two.stale.request(HOSTNAME).status == 200
     assert two.done() == ["c1"]

@@ -68,7 +68,7 @@ def test_hostile_frames_fail_only_the_hosts_own_request(
         while (status := client.head().status) < 200:
             pass
     assert status == 502
-    assert gateway.ask(neighbor.hostname).status == 200
+    assert gateway.request(neighbor.hostname).status == 200
     assert "Traceback" not in gateway.log()
 
 
@@ -82,4 +82,4 @@ def test_a_host_cannot_set_the_gateways_own_response_headers(
         host.tunnel.send(response(host.next_request(), *((name, "forged") for name in names)))
         answer = client.head()
     assert answer.status == 200
-    assert [name for name in names if b"forged" in answer.all(name)] == []
+    assert [name for name in names if b"forged" in answer.header_values(name)] == []

@@ -16,7 +16,7 @@ from smartgw.features.hosts.tokens import read_join
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import PublicKey
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
-from tests.support.generations import Successor, end, exit_code, handing_over
+from tests.support.generations import Successor, signal_and_wait, exit_code, gateway_with_handover
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
@@ -41,7 +41,7 @@ def load(gateway: Gateway, apps: Sequence[str]) -> Iterator[Counter[object]]:
         while not stop.wait(0.02):
             for app in apps:
                 try:
-                    status = gateway.ask(f"{app}.{BASE_DOMAIN}", "/", "POST", body=b"x").status
+                    status = gateway.request(f"{app}.{BASE_DOMAIN}", "/", "POST", body=b"x").status
                     outcomes[200 if status == 200 else (app, status)] += 1
                 except (OSError, AssertionError) as error:
                     outcomes[app, repr(error)] += 1
@@ -101,7 +101,7 @@ def test_a_key_rotation_loses_no_request(
         return host
 
     def wait_for(*apps: str) -> None:
-        wait_until(lambda: all(gateway.ask(f"{one}.{BASE_DOMAIN}").status == 200 for one in apps))
+        wait_until(lambda: all(gateway.request(f"{one}.{BASE_DOMAIN}").status == 200 for one in apps))
 
     with ExitStack() as stack:
         nats = stack.enter_context(Nats(jetstream=True))
@@ -112,7 +112,7 @@ def test_a_key_rotation_loses_no_request(
         enrolled = ("sidecar", "pinned", "sdk", "asleep", "absent")
         cluster.enroll(*(cluster.entry(name, [name]) for name in enrolled))
         list_keys(old_pin)
-        gateway = handing_over(
+        gateway = gateway_with_handover(
             cluster,
             {
                 "listen": {"peers": address},
@@ -133,7 +133,7 @@ def test_a_key_rotation_loses_no_request(
             host.spawn()
         serving = ("sidecar", "pinned", "joined", "sdk")
         wait_for(*serving, "asleep")
-        end(asleep)
+        signal_and_wait(asleep)
 
         with load(gateway, serving) as outcomes:
             list_keys(old_pin, new_pin)
@@ -158,9 +158,9 @@ def test_a_key_rotation_loses_no_request(
 
         # The hosts restart with their original commands, which name only the old key.
         for host in (pinned, joined):
-            end(host, signal.SIGKILL)
+            signal_and_wait(host, signal.SIGKILL)
         sdk.end()
-        wait_until(lambda: not any(gateway.known(one).get("tunnels") for one in serving[1:]))
+        wait_until(lambda: not any(gateway.host_record(one).get("tunnels") for one in serving[1:]))
         for host in (pinned, joined, asleep, joining("late", created_during)):
             host.spawn()
         sdk_host()
@@ -175,7 +175,7 @@ def test_a_key_rotation_loses_no_request(
 
         # The old key can no longer be used to impersonate a gateway.
         for process in (pinned, joined, gateway):
-            assert end(process) == 0
+            assert signal_and_wait(process) == 0
         gateway.config.write_text(gateway.config.read_text().replace("new.seed", "old.seed"))
         gateway.spawn()
         wait_until(lambda: Gateway.ready(gateway))

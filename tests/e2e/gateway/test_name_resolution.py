@@ -136,7 +136,7 @@ def _named(gateway: Gateway, name: str) -> Host:
 
 def _serves(gateway: Gateway, host: Host) -> bool:
     try:
-        return gateway.ask(host.hostname).status == 200
+        return gateway.request(host.hostname).status == 200
     except ConnectionRefusedError:
         return False
 
@@ -161,7 +161,7 @@ def test_requests_go_on_while_the_dns_is_away(gateway: NamedGateway, name_server
         asked, proofs = {name: name_server.asked(name) for name in hosts}, _proofs(gateway)
         while _proofs(gateway) < proofs + 3 * len(hosts):
             for name, host in hosts.items():
-                answer = gateway.ask(host.hostname, "/", "GET", "Connection: close")
+                answer = gateway.request(host.hostname, "/", "GET", "Connection: close")
                 seen[name, answer.status] += 1
             if any(name_server.asked(name) == asked[name] for name in hosts):
                 proofs = _proofs(gateway)  # some cached addresses have not expired yet
@@ -191,9 +191,9 @@ def test_ever_new_names_of_one_host_cost_the_others_nothing(gateway: NamedGatewa
     try:
         proofs = _proofs(gateway)
         while _proofs(gateway) < proofs + 10:
-            seen[gateway.ask(host.hostname, "/", "GET", "Connection: close").status] += 1
+            seen[gateway.request(host.hostname, "/", "GET", "Connection: close").status] += 1
         new = _named(gateway, "new.test")
-        assert gateway.ask(new.hostname).status == 200
+        assert gateway.request(new.hostname).status == 200
     finally:
         over.set()
         announcing.join()
@@ -209,7 +209,7 @@ def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
     folder = Path(gateway.config.read_text().partition('dir = "')[2].partition('"')[0])
     wait_until(
         lambda: any(b"kept.test" in file.read_bytes() for file in folder.glob("snapshot")),
-        what="a snapshot",
+        description="a snapshot",
     )
     name_server.away.set()
     try:
@@ -217,10 +217,10 @@ def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
         gateway.start()
         assert _metric(gateway, "smartgw_nats_connected") == 0
         # The gateway accepts clients slightly later, after it has failed to resolve Redis.
-        wait_until(partial(_serves, gateway, host), what="an answer")
+        wait_until(partial(_serves, gateway, host), description="an answer")
     finally:
         name_server.away.clear()
-    wait_until(lambda: _metric(gateway, "smartgw_nats_connected") == 1, what="the NATS connection")
+    wait_until(lambda: _metric(gateway, "smartgw_nats_connected") == 1, description="the NATS connection")
 
 
 # This test must run last, because the cluster's hosts do not reconnect to NATS.
@@ -230,7 +230,7 @@ def test_the_bus_and_the_store_are_found_again_while_the_dns_is_away(
     """1.7, 6.6: NATS and Redis restart while their names cannot be resolved."""
 
     def wait_for(name: str, *, above: bool) -> None:
-        wait_until(lambda: (_metric(gateway, name) > 0) == above, what=f"{name}, {above=}")
+        wait_until(lambda: (_metric(gateway, name) > 0) == above, description=f"{name}, {above=}")
 
     wait_for("smartgw_redis_up", above=True)
     name_server.away.set()

@@ -17,7 +17,7 @@ from smartgw_dns.zones.zone import Zone
 from smartgw_dns.zones.zone_storage import pack
 from tests.support.dns.zones import wire, zone
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import QUICK, Successor, end, exit_code, handing_over
+from tests.support.generations import FAST_SHUTDOWN, Successor, signal_and_wait, exit_code, gateway_with_handover
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.state_stores import delete, put
 
@@ -124,10 +124,10 @@ def test_zones_are_answered_from_without_the_bus(
     """
     port = free_port()
     kept = {"bucket": "smartgw", "dir": str(tmp_path / "state")}
-    gateway = cluster.gateway({**serving(port, state=kept), **QUICK})
+    gateway = cluster.gateway({**serving(port, state=kept), **FAST_SHUTDOWN})
     write(cluster, zone("www A 192.0.2.1\n"))
     wait_until(lambda: address(port) == "192.0.2.1")
-    end(gateway)
+    signal_and_wait(gateway)
     bus.kill()
     try:
         gateway.spawn()
@@ -152,7 +152,7 @@ def gateway_answers(gateway: Gateway) -> bool:
 def test_the_next_generation_serves_at_the_same_sockets(cluster: Cluster) -> None:
     """11.1: every query sent during a handover is answered."""
     port = free_port()
-    before = handing_over(cluster, {**serving(port), **QUICK})
+    before = gateway_with_handover(cluster, {**serving(port), **FAST_SHUTDOWN})
     write(cluster, zone("www A 192.0.2.1\n"))
     wait_until(lambda: address(port) == "192.0.2.1")
     after = Successor(before)

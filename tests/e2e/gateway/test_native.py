@@ -13,7 +13,7 @@ from tests.support.gateway import Cluster
 
 needs_compiler = pytest.mark.needs("cc")
 # Compiling takes over a minute, unless `smartgw compile` has already run, as it has in CI.
-needs_compiled = needs_compiler if native.place().is_dir() else pytest.mark.slow
+needs_compiled = needs_compiler if native.build_dir().is_dir() else pytest.mark.slow
 
 
 def _run(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
@@ -47,12 +47,12 @@ def test_a_change_of_the_source_leaves_what_was_compiled_aside(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.6: compiled code is used only if it was built from the current source."""
-    before = native.place()
+    before = native.build_dir()
     changed = tmp_path / "proxy.py"
     changed.write_text("# another text\n")
     sources = {**native.sources(), "smartgw.proxy.proxy": changed}
     monkeypatch.setattr(native, "sources", lambda: sources)
-    assert native.place() != before
+    assert native.build_dir() != before
     assert not native.install()
 
 

@@ -42,7 +42,7 @@ def installation() -> Iterator[Installation]:
         cluster = Cluster(nats=nats.servers[0], enrolled=8)
         stack.callback(cluster.stop)
         gateway = cluster.gateway({"state": {"bucket": BUCKET, "replicas": 3}})
-        wait_until(lambda: fully_redundant(gateway), what=lambda: nats_status(gateway))
+        wait_until(lambda: fully_redundant(gateway), description=lambda: nats_status(gateway))
         yield Installation(nats, cluster, gateway)
         assert "Traceback" not in gateway.log()
 
@@ -52,7 +52,7 @@ def wait_unheard(gateway: Gateway, *hosts: Host) -> None:
         message = gateway.problems().get("heartbeats_missing", {}).get("message", "")
         return all(host.host_id in message for host in hosts)
 
-    wait_until(reported, what=gateway.problems)
+    wait_until(reported, description=gateway.problems)
 
 
 def test_a_frozen_server_fails_no_request(installation: Installation) -> None:
@@ -66,7 +66,7 @@ def test_a_frozen_server_fails_no_request(installation: Installation) -> None:
         with Traffic(gateway, stuck.hostname, f"shop.{BASE_DOMAIN}") as traffic:
             first.freeze()
             wait_until(lambda: "unreachable" in degraded_servers(gateway).get("n0", ""))
-            wait_until(lambda: "nats: reconnected" in sidecar.log(), what=sidecar.log)
+            wait_until(lambda: "nats: reconnected" in sidecar.log(), description=sidecar.log)
             wait_unheard(gateway, stuck, dying, revoked)
             wait_until(lambda: "'offline'" in str(nats_status(gateway)["buckets"]))
             output = status_output(gateway)
@@ -92,15 +92,15 @@ def test_a_partitioned_server_fails_no_request(installation: Installation) -> No
         installation.nats.isolate_first()
         wait_until(
             lambda: "cut off from n1, n2" in degraded_servers(gateway).get("n0", ""),
-            what=lambda: nats_status(gateway),
+            description=lambda: nats_status(gateway),
         )
         # The host still publishes to n0, so this also shows that the gateway has left n0.
         wait_unheard(gateway, host)
     assert set(traffic.results) == {200}
 
-    cluster.beating.discard(host)
+    cluster.heartbeating.discard(host)
     installation.nats.heal()
-    wait_until(lambda: not nats_status(gateway)["degraded"], what=lambda: nats_status(gateway))
+    wait_until(lambda: not nats_status(gateway)["degraded"], description=lambda: nats_status(gateway))
     wait_until(lambda: gateway.reason(host.host_id) == "lease_expired")
     wait_until(lambda: "heartbeats_missing" not in gateway.problems())
     wait_until(lambda: not degraded_servers(gateway))
@@ -117,9 +117,9 @@ def test_heartbeats_queued_during_a_freeze_are_not_clock_skew() -> None:
         host.publish(MessageKind.HEARTBEAT)
         time.sleep(skew + 0.5)  # a longer sleep only makes the queued heartbeat older
         gateway.thaw()
-        wait_until(lambda: "stale" in gateway.log(), what=gateway.log)
+        wait_until(lambda: "stale" in gateway.log(), description=gateway.log)
         # Once this later problem is reported, the gateway has also evaluated the clocks.
         cluster.host(host_id="stranger", wait=False)
         wait_until(lambda: "host_not_enrolled" in gateway.problems())
         assert "host_clock_skew" not in gateway.log()
-        assert gateway.ask(host.hostname).status == 200
+        assert gateway.request(host.hostname).status == 200

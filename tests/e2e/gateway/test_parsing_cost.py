@@ -153,7 +153,7 @@ def test_a_head_in_small_pieces(site: Site) -> None:
         with site.gateway.downstream(timeout=60) as client:
             for place in range(len(head)):
                 client.send(head[place : place + 1])
-            assert client.answer().status == 404
+            assert client.read_response().status == 404
         return site.used() - before
 
     assert min(cost(15_000) for _ in range(3)) <= 2 * 10 * max(cost(1_500) for _ in range(3))

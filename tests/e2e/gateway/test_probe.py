@@ -75,7 +75,7 @@ def test_only_a_nonce_that_we_wait_for_is_answered(ours: Gateway) -> None:
 
     def status(seconds: float, key: str) -> int:
         nonce = make_nonce(time.time() + seconds, bytes(16), identity_of(key) if key else None)
-        return ours.ask(SHOP, PATH + nonce).status
+        return ours.request(SHOP, PATH + nonce).status
 
     assert status(600, "probed") == 200
     assert {status(600, ""), status(600, "other"), status(-1, "probed")} == {404}
@@ -96,7 +96,7 @@ def test_a_cdn_with_another_certificate(ours: Gateway, tmp_path: Path) -> None:
     def relay(connection: Connection) -> None:
         with context.wrap_socket(connection.socket, server_side=True) as client:
             target = client.recv(4096).split()[1].decode()
-            body = ours.ask(SHOP, target, "GET", "X-Forwarded-For: 192.0.2.1").body
+            body = ours.request(SHOP, target, "GET", "X-Forwarded-For: 192.0.2.1").body
             client.sendall(b"HTTP/1.1 200 OK\r\nServer: cdn\r\n\r\n" + body)
 
     with closing(Upstream(relay)) as cdn:
@@ -127,5 +127,5 @@ def test_new_hostnames_are_probed_by_themselves(ours: Gateway) -> None:
         found = call(ours, "GET", "probes")["probes"]
         return {one["hostname"]: one["state"] for one in found if one["observed"]}
 
-    wait_until(lambda: states() == {BARE: "unverified", COVERED: "verified"}, what=states)
+    wait_until(lambda: states() == {BARE: "unverified", COVERED: "verified"}, description=states)
     assert "no_certificate" in run("probe", "--endpoint", f"127.0.0.1:{ours.internal_port}")[1]

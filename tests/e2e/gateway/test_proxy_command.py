@@ -47,7 +47,7 @@ class Machine:
         self.https = free_port()
         self.resolver = Resolver(_here)
         self.pebble = Pebble(dns_port=self.resolver.address[1])
-        self.pebble.look_at(self.http)
+        self.pebble.set_http01_port(self.http)
         self.pebble.start()
         self.app = Upstream(serve)
 
@@ -84,7 +84,7 @@ class Machine:
             TlsDownstream(("127.0.0.1", self.https), NAME, context=context) as client,
         ):
             client.send(b"GET / HTTP/1.1\r\nHost: %b\r\n\r\n" % NAME.encode())
-            if client.answer().status == 200:
+            if client.read_response().status == 200:
                 return client.socket.getpeercert(binary_form=True)
         return None
 
@@ -190,7 +190,7 @@ def test_what_stands_in_the_way_is_said(machine: Machine, tmp_path: Path) -> Non
     machine.app.refuse()
     with machine.proxy(tmp_path) as process:
         said = f"nothing is listening at {machine.app.address}: start your app\n"
-        wait_until(lambda: process.errors == said, what=lambda: process.errors)
+        wait_until(lambda: process.errors == said, description=lambda: process.errors)
         _end(process)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.faulty_networks import Wired, answering_as
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
 from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each
 
@@ -44,7 +44,7 @@ def register(gateways: list[Gateway], app: str, sticky: object) -> None:
     for gateway in gateways:
         wait_until(
             lambda gateway=gateway: explained(gateway, app)["policy"]["sticky"] == sticky,  # type: ignore[misc]
-            what="the record to apply",
+            description="the record to apply",
         )
 
 
@@ -57,9 +57,9 @@ def explained(gateway: Gateway, app: str, **asked: str) -> dict[str, Any]:
     return found
 
 
-def cookie_of(answer: Answer) -> str:
+def cookie_of(answer: RawResponse) -> str:
     """Return the Cookie header that a browser would send after this response."""
-    pairs = [value.partition(b";")[0].decode() for value in answer.all("set-cookie")]
+    pairs = [value.partition(b";")[0].decode() for value in answer.header_values("set-cookie")]
     return f"Cookie: {'; '.join(pairs)}"
 
 
@@ -83,12 +83,12 @@ def test_a_caller_with_a_cookie_comes_back(cluster: Cluster, gateways: list[Gate
     hostname = f"{app}.{BASE_DOMAIN}"
     seen = set()
     for _ in range(TIMES):
-        first = gateways[0].ask(hostname)
+        first = gateways[0].request(hostname)
         cookie = cookie_of(first)
         seen.add(first.body)
         for gateway in gateways * 3:
-            again = gateway.ask(hostname, "/again", "GET", f"{cookie}; mine=1")
-            assert (again.body, again.all("set-cookie")) == (first.body, [])
+            again = gateway.request(hostname, "/again", "GET", f"{cookie}; mine=1")
+            assert (again.body, again.header_values("set-cookie")) == (first.body, [])
     assert len(seen) > 1
     requests = [request for host in hosts.values() for request in host.upstream.requests]
     assert {request.one("cookie") for request in requests} == {"", "mine=1"}
@@ -98,10 +98,10 @@ def test_a_caller_with_a_cookie_comes_back(cluster: Cluster, gateways: list[Gate
     kept.stop()
     for gateway in gateways:
         wait_until(lambda gateway=gateway: gateway.state(kept.host_id) != "healthy")  # type: ignore[misc]
-    moved = gateways[1].ask(hostname, "/", "GET", cookie)
+    moved = gateways[1].request(hostname, "/", "GET", cookie)
     assert moved.body.decode() in hosts
     for gateway in gateways * 3:
-        assert gateway.ask(hostname, "/", "GET", cookie_of(moved)).body == moved.body
+        assert gateway.request(hostname, "/", "GET", cookie_of(moved)).body == moved.body
 
 
 def test_a_host_that_refuses_gives_its_caller_to_another(
@@ -112,12 +112,12 @@ def test_a_host_that_refuses_gives_its_caller_to_another(
     hosts = hosts_of(cluster, app)
     register(gateways, app, "cookie")
     hostname = f"{app}.{BASE_DOMAIN}"
-    first = gateways[0].ask(hostname)
-    cluster.beating.discard(hosts[first.body.decode()])
+    first = gateways[0].request(hostname)
+    cluster.heartbeating.discard(hosts[first.body.decode()])
     hosts[first.body.decode()].upstream.close()
-    moved = gateways[0].ask(hostname, "/w", "POST", cookie_of(first), body=b"x")
+    moved = gateways[0].request(hostname, "/w", "POST", cookie_of(first), body=b"x")
     assert (moved.status, moved.body != first.body) == (200, True)
-    assert gateways[0].ask(hostname, "/", "GET", cookie_of(moved)).body == moved.body
+    assert gateways[0].request(hostname, "/", "GET", cookie_of(moved)).body == moved.body
 
 
 def test_the_apps_own_session_is_kept(cluster: Cluster, gateways: list[Gateway]) -> None:
@@ -126,14 +126,14 @@ def test_the_apps_own_session_is_kept(cluster: Cluster, gateways: list[Gateway])
     hosts_of(cluster, app, "Set-Cookie: sid=31d4; Path=/; Max-Age=600")
     register(gateways, app, {"cookie": "sid"})
     hostname = f"{app}.{BASE_DOMAIN}"
-    first = gateways[0].ask(hostname)
-    own, ours = [value.decode() for value in first.all("set-cookie")]
+    first = gateways[0].request(hostname)
+    own, ours = [value.decode() for value in first.header_values("set-cookie")]
     assert own == "sid=31d4; Path=/; Max-Age=600"
     assert ours.endswith("; Path=/; Max-Age=600; HttpOnly")
     for gateway in gateways * TIMES:
-        assert gateway.ask(hostname, "/", "GET", cookie_of(first)).body == first.body
+        assert gateway.request(hostname, "/", "GET", cookie_of(first)).body == first.body
     without = cookie_of(first).replace("sid=31d4; ", "")
-    found = {gateways[0].ask(hostname, "/", "GET", without).body for _ in range(TIMES)}
+    found = {gateways[0].request(hostname, "/", "GET", without).body for _ in range(TIMES)}
     assert len(found) > 1
 
 
@@ -146,9 +146,9 @@ def test_a_header_or_an_address_has_one_host(
     hosts = hosts_of(cluster, app)
     register(gateways, app, sticky)
     hostname = f"{app}.{BASE_DOMAIN}"
-    answers = [gateway.ask(hostname, "/", "GET", "X-Tenant: 7") for gateway in gateways * TIMES]
+    answers = [gateway.request(hostname, "/", "GET", "X-Tenant: 7") for gateway in gateways * TIMES]
     (body,) = {answer.body for answer in answers}
-    assert not any(answer.all("set-cookie") for answer in answers)
+    assert not any(answer.header_values("set-cookie") for answer in answers)
     told = explained(gateways[1], app, header="X-Tenant: 7", client="127.0.0.1")
     assert told["sticky"]["host_id"] == hosts[body.decode()].host_id
 
@@ -159,10 +159,10 @@ def test_a_drained_host_keeps_who_has_it(cluster: Cluster, gateways: list[Gatewa
     hosts = hosts_of(cluster, app)
     register(gateways, app, "cookie")
     hostname = f"{app}.{BASE_DOMAIN}"
-    first = gateways[1].ask(hostname)
+    first = gateways[1].request(hostname)
     host = hosts[first.body.decode()]
     assert gateways[1].internal("/api/v3/drain", "POST", {"host": host.host_id})[0] == 200
-    ask = partial(gateways[1].ask, hostname, "/", "GET")
+    ask = partial(gateways[1].request, hostname, "/", "GET")
     # Wait until both workers know about the drain.
     wait_until(lambda: all(ask().body != first.body for _ in range(TIMES)))
     for _ in range(TIMES):
@@ -189,13 +189,13 @@ def test_a_websocket_gets_the_cookie_and_keeps_the_host(
     for _ in range(5):
         with gateways[1].downstream() as client:
             client.send(handshake.encode())
-            first = client.answer()
+            first = client.read_response()
         assert first.status == 101
         for gateway in gateways * 3:
             with gateway.downstream() as client:
                 again = handshake.replace("\r\n\r\n", f"\r\n{cookie_of(first)}\r\n\r\n")
                 client.send(again.encode())
-                assert client.answer().one("x-host-of") == first.one("x-host-of")
+                assert client.read_response().header("x-host-of") == first.header("x-host-of")
 
 
 def test_the_owners_cluster_decides(tmp_path: Path) -> None:
@@ -211,12 +211,12 @@ def test_the_owners_cluster_decides(tmp_path: Path) -> None:
         assert first.body.startswith(b"c2 ")
         for at in ("c1", "c2") * TIMES:
             again = two.ask(at, app, "/", "POST", fields=[cookie])
-            assert (again.body, again.all("set-cookie")) == (first.body, [])
+            assert (again.body, again.header_values("set-cookie")) == (first.body, [])
         told = explained(two.gateways["c1"], app, header=cookie)["sticky"]
         assert told == {"host_id": None, "reason": "chosen by cluster c2"}
         two.wires["c2"].set("refuse")
         for fields in ([cookie], []):
             instead = two.ask("c1", app, fields=fields)
-            assert (instead.one("x-failover-cluster"), instead.all("set-cookie")) == ("c1", [])
+            assert (instead.header("x-failover-cluster"), instead.header_values("set-cookie")) == ("c1", [])
         two.heal()
         assert two.ask("c1", app, fields=[cookie]).body == first.body

@@ -16,10 +16,10 @@ def test_a_host_loses_its_traffic_when_its_enrollment_expires(
     expires = datetime.now(UTC) + timedelta(seconds=20)
     cluster.enroll(cluster.entry("temporary", ["*"], expires=expires.isoformat()))
     host = make_host(host_id="temporary")
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200
 
     wait_until(lambda: gateway.reason("temporary") == "expired_enrollment")
-    wait_until(lambda: gateway.ask(host.hostname).status != 200)
+    wait_until(lambda: gateway.request(host.hostname).status != 200)
 
 
 def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
@@ -32,9 +32,9 @@ def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
         closing(Upstream(serve)) as app,
         DialingHost(cluster, cluster.new_app(), host_id, app.port, url) as host,
     ):
-        assert gateway.known(host_id)["tunnels"]
+        assert gateway.host_record(host_id)["tunnels"]
         host.freeze()
-        wait_until(lambda: not gateway.known(host_id).get("tunnels"))
+        wait_until(lambda: not gateway.host_record(host_id).get("tunnels"))
         wait_until(lambda: gateway.state(host_id) != "healthy")
 
 
@@ -42,7 +42,7 @@ def test_idle_callers_are_removed_from_the_rate_limit_table(cluster: Cluster) ->
     gateway = cluster.gateway({"rate_limits": {"window": 3.0}})
 
     def caller_is_counted() -> bool:
-        gateway.ask("unknown.example")
+        gateway.request("unknown.example")
         return metric(gateway, "smartgw_rate_limit_callers") > 0
 
     try:

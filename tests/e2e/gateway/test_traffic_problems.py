@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from tests.support.dns.resolvers import Resolver, missing
 from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
 from tests.support.programs import run
@@ -84,7 +84,7 @@ def wait_for_problem(
             found.append(problem)
         return bool(found)
 
-    wait_until(reported, what=gateway.problems)
+    wait_until(reported, description=gateway.problems)
     return found[0]
 
 
@@ -92,7 +92,7 @@ def warm_up(gateway: Gateway, host: Host, hostname: str, path: str) -> None:
     """Serve a path until the gateway has counted it."""
 
     def counted() -> bool:
-        gateway.ask(hostname, path)
+        gateway.request(hostname, path)
         hosts = call(gateway, "GET", f"traffic/{host.app}")["hosts"]
         return any(one["host_id"] == host.host_id for one in hosts)
 
@@ -111,9 +111,9 @@ def test_rules_that_break_an_app_are_named_with_their_rollback(gateway: Gateway)
 
     def send() -> None:
         for path in (f"/{next(numbers)}.php", f"/{next(numbers)}.env", "/api/2"):
-            gateway.ask(scanned.hostname, path)
-        assert gateway.ask(broken.hostname, "/items/2").status == 404
-        assert gateway.ask(broken.hostname, "/api/2").status == 200
+            gateway.request(scanned.hostname, path)
+        assert gateway.request(broken.hostname, "/items/2").status == 404
+        assert gateway.request(broken.hostname, "/api/2").status == 200
 
     problem = wait_for_problem(gateway, "change_failing", broken, send)
     assert problem["severity"] == "critical"
@@ -125,7 +125,7 @@ def test_rules_that_break_an_app_are_named_with_their_rollback(gateway: Gateway)
     endpoint = f"127.0.0.1:{gateway.internal_port}"
     code, _, errors = run("rollback", str(generation), "--wait", "--endpoint", endpoint)
     assert code == 0, errors
-    assert gateway.ask(broken.hostname, "/items/2").status == 200
+    assert gateway.request(broken.hostname, "/items/2").status == 200
     wait_until(lambda: problem_of(gateway, "change_failing", broken) is None)
 
     def chart_agrees() -> bool:
@@ -148,7 +148,7 @@ def test_a_change_of_the_app_itself(gateway: Gateway, fields: dict[str, Any], er
     host = new_app(gateway, hostnames=[hostname])
     warm_up(gateway, host, hostname, "/")
     generation = write(gateway, f"apps/{host.app}", {"plain_http": True, **fields})
-    problem = wait_for_problem(gateway, "change_failing", host, lambda: gateway.ask(hostname))
+    problem = wait_for_problem(gateway, "change_failing", host, lambda: gateway.request(hostname))
     assert error in problem["effect"]
     assert problem["next_step"].endswith(f"smartgw rollback {generation}")
 
@@ -160,7 +160,7 @@ def test_a_login_service_that_responds_with_errors(gateway: Gateway) -> None:
     with closing(Upstream(failing)) as service:
         rules = {"plugins": [{"forward_auth": {"url": f"{service.address}/verify"}}]}
         write(gateway, f"apps/{host.app}/rules", rules)
-        assert [gateway.ask(host.hostname).status for _ in range(3)] == [500] * 3
+        assert [gateway.request(host.hostname).status for _ in range(3)] == [500] * 3
     problem = wait_for_problem(gateway, "plugin_failing", host, lambda: None)
     assert "the login service responded with 500" in problem["next_step"]
 
@@ -178,7 +178,7 @@ def test_redis_is_critical_only_when_clients_get_errors(gateway: Gateway) -> Non
     host = new_app(gateway, budget={"app": 100})
 
     def critical() -> bool:
-        answer = gateway.ask(host.hostname)
+        answer = gateway.request(host.hostname)
         assert json.loads(answer.body)["error"]["reason"] == "redis_unavailable"
         return bool(gateway.problems()["redis_down"]["severity"] == "critical")
 
@@ -200,7 +200,7 @@ def test_the_audit_log_identifies_an_uploaded_certificate(gateway: Gateway) -> N
     name = "upload.example.com"
     fingerprints = []
     for _ in range(2):
-        chain, key = new_authority("operator", name, time.time()).sign([name], time.time())
+        chain, key = new_local_ca("operator", name, time.time()).sign([name], time.time())
         leaf = x509.load_pem_x509_certificate(chain)
         fingerprints.append(leaf.fingerprint(hashes.SHA256()).hex())
         body = {"certificate": chain.decode(), "key": key.decode()}

@@ -80,16 +80,16 @@ def answer(
     """
     with gateway.downstream() as client, contextlib.ExitStack() as others:
         client.send(GREET)
-        nonce = json.loads(client.answer().body)["nonce"]
+        nonce = json.loads(client.read_response().body)["nonce"]
         for _ in range(strangers):
             stranger = others.enter_context(gateway.downstream())
             stranger.send(GREET)
-            assert stranger.answer().status == 200
+            assert stranger.read_response().status == 200
         request = base64.b64decode(case["request"])
         client.send(resigned(request, case["seed"], nonce, before))
         got = client.head()
         if got.status != 101:
-            reason = json.loads(client.rest())["error"]["reason"]
+            reason = json.loads(client.read_to_end())["error"]["reason"]
             return {"status": got.status, "reason": reason}
         (apps,) = [host["apps"] for host in gateway.hosts().values() if host["tunnels"]]
     wait_until(lambda: not any(host["tunnels"] for host in gateway.hosts().values()))

@@ -96,16 +96,16 @@ def test_a_request_is_retried_only_when_that_is_safe(
         fail(host, stream, case.event)
 
         if case.then == "break":
-            assert client.rest() == b""
+            assert client.read_to_end() == b""
             return
         if case.then == "tunnel" and case.event == "refused_stream":
             host.tunnel.send(response(host.next_request()))
         answer = client.head()
     if case.then.startswith("502"):
         sent = case.then.partition(":")[2]
-        reported = answer.one("x-smartgw-request-sent")
+        reported = answer.header("x-smartgw-request-sent")
         assert answer.status == 502
         assert reported == sent
     else:
         assert answer.status == 200
-        assert (answer.one("x-attempt") == "first") == (case.then == "wait")
+        assert (answer.header("x-attempt") == "first") == (case.then == "wait")

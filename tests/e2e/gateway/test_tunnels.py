@@ -71,15 +71,15 @@ def echo(connection: Connection) -> None:
 def test_a_host_that_nobody_can_dial_serves(cluster: Cluster, gateway: Gateway) -> None:
     """13.1, 13.10: requests, uploads and WebSockets work as they do with any other host."""
     with tunneled(cluster, gateway, script=echo) as host:
-        assert gateway.ask(host.hostname).body == b"GET "
+        assert gateway.request(host.hostname).body == b"GET "
         sent = os.urandom(1 << 20)
-        assert gateway.ask(host.hostname, "/", "POST", body=sent).body == b"POST " + sent
+        assert gateway.request(host.hostname, "/", "POST", body=sent).body == b"POST " + sent
         with gateway.downstream() as client:
             client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-            assert client.answer().status == 101
+            assert client.read_response().status == 101
             sender = threading.Thread(target=client.send, args=(sent,))
             sender.start()
-            assert client.take(len(sent)) == sent
+            assert client.read_exactly(len(sent)) == sent
             sender.join()
         shown = gateway.hosts()[host.host_id]
         assert len(shown["tunnels"]) == 2
@@ -107,15 +107,15 @@ def test_a_full_host_gets_no_more(cluster: Cluster, gateway: Gateway) -> None:
             client.send(f"GET /hang HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: len(host.upstream.requests) == 8)
         for _ in range(5):
-            answer = gateway.ask(host.hostname, "/", "POST")
-            assert (answer.status, answer.one("retry-after")) == (503, "1")
+            answer = gateway.request(host.hostname, "/", "POST")
+            assert (answer.status, answer.header("retry-after")) == (503, "1")
             assert b'"saturated"' in answer.body
         with tunneled(cluster, gateway, app=host.app) as other:
-            assert {gateway.ask(host.hostname).status for _ in range(10)} == {200}
+            assert {gateway.request(host.hostname).status for _ in range(10)} == {200}
             assert len(other.upstream.requests) == 10
         release.set()
         for client in held:
-            assert client.answer().body == b"served"
+            assert client.read_response().body == b"served"
             client.close()
 
 
@@ -128,7 +128,7 @@ def test_a_new_process_takes_over(cluster: Cluster, gateway: Gateway) -> None:
     def ask() -> None:
         while not over.is_set():
             for method in ("GET", "POST"):
-                statuses.append(gateway.ask(f"{app}.smart-app.test", "/", method).status)
+                statuses.append(gateway.request(f"{app}.smart-app.test", "/", method).status)
 
     running = tunneled(cluster, gateway, app=app, host_id=host_id)
     running.__enter__()
@@ -153,12 +153,12 @@ def test_a_host_loses_its_enrollment(cluster: Cluster, gateway: Gateway) -> None
     host_id = "leaver"
     cluster.enroll(cluster.entry(host_id, ["*"]))
     with tunneled(cluster, gateway, host_id=host_id, script=each(lambda c, _: c.reply())) as host:
-        assert gateway.ask(host.hostname).status == 200
+        assert gateway.request(host.hostname).status == 200
         cluster.entries = [text for text in cluster.entries if f'"{host_id}"' not in text]
         cluster.write_enrollment()
         wait_until(lambda: gateway.reason(host_id) == "not_enrolled")
         got = len(host.upstream.requests)
-        assert gateway.ask(host.hostname).status == 404
+        assert gateway.request(host.hostname).status == 404
         assert len(host.upstream.requests) == got
         assert gateway.hosts()[host_id]["last_tunnel_end"] == "revoked"
         metrics = gateway.internal("/metrics")[1]
@@ -218,9 +218,9 @@ def test_a_host_finds_every_gateway() -> None:
             cluster.start(second)
             # The gateway did not report ready until now.
             assert second.state(host.host_id) == "healthy"
-            assert second.ask(host.hostname).status == 200
+            assert second.request(host.hostname).status == 200
             first.stop()
-            assert {second.ask(host.hostname, "/", "POST").status for _ in range(20)} == {200}
+            assert {second.request(host.hostname, "/", "POST").status for _ in range(20)} == {200}
     finally:
         cluster.stop()
         cluster.nats.stop()
@@ -235,7 +235,7 @@ def test_a_page_is_no_websocket(cluster: Cluster, gateway: Gateway, length: int)
 
     with tunneled(cluster, gateway, script=each(page)) as host, gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert client.answer().status == 400
+        assert client.read_response().status == 400
 
 
 def test_a_websocket_that_ends_before_it_opens(cluster: Cluster, gateway: Gateway) -> None:
@@ -256,9 +256,9 @@ def test_a_websocket_that_ends_before_it_opens(cluster: Cluster, gateway: Gatewa
             number = client.request("/", "CONNECT", *fields, end=False)
             wait_until(lambda: host.upstream.requests)
             client.send(number, b"")
-            assert client.answer(client.request(hostname="nobody.test")).status == 404
+            assert client.read_response(client.request(hostname="nobody.test")).status == 404
             ended.set()
-            client.until(lambda: client.streams[number].status)
+            client.receive_until(lambda: client.streams[number].status)
         wait_until(lambda: not connections())
 
 
@@ -287,7 +287,7 @@ def test_an_ended_tunnel_is_freed_at_once(cluster: Cluster) -> None:
     (gateway,) = cluster.start(TellingGarbage(cluster))
     try:
         with tunneled(cluster, gateway) as host:
-            assert gateway.ask(host.hostname).status == 200
+            assert gateway.request(host.hostname).status == 200
         wait_until(lambda: b"\nsmartgw_tunnels 0\n" in gateway.internal("/metrics")[1])
         os.kill(gateway.pid, signal.SIGRTMIN)
         wait_until(lambda: "and no more" in gateway.log())

@@ -24,11 +24,11 @@ def url_of(gateway: Gateway) -> str:
 def wait_for_service(gateway: Gateway, hostname: str) -> None:
     def serves() -> bool:
         try:
-            return gateway.ask(hostname, "/", "POST").status == 200
+            return gateway.request(hostname, "/", "POST").status == 200
         except OSError:
             return False
 
-    wait_until(serves, SEARCH_SECONDS, what="a tunnel to the gateway")
+    wait_until(serves, SEARCH_SECONDS, description="a tunnel to the gateway")
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def pair(tmp_path: Path) -> Iterator[Cluster]:
             gateway.config.write_text(f'{text}\n[tunnels]\nurl = "{url_of(gateway)}"\n')
         cluster.start(*gateways)
         for folder in folders:
-            wait_until((folder / "desired").exists, what="the shared state on disk")
+            wait_until((folder / "desired").exists, description="the shared state on disk")
         yield cluster
     finally:
         cluster.stop()
@@ -69,7 +69,7 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
         first.spawn()
         host.spawn()
         wait_for_service(first, host.hostname)
-        wait_until(lambda: f"no tunnel to {url_of(second)}" in host.log(), what="the warning")
+        wait_until(lambda: f"no tunnel to {url_of(second)}" in host.log(), description="the warning")
         second.spawn()
         wait_for_service(second, host.hostname)
 
@@ -85,8 +85,8 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
         # The only gateway that the host was configured with is gone.
         first.kill()
         host.kill()
-        before = second.known(host.host_id)["boot"]
+        before = second.host_record(host.host_id)["boot"]
         host.spawn()
-        wait_until(lambda: second.known(host.host_id)["boot"] != before, SEARCH_SECONDS)
+        wait_until(lambda: second.host_record(host.host_id)["boot"] != before, SEARCH_SECONDS)
         wait_for_service(second, host.hostname)
         assert "Traceback" not in host.log() + first.log() + second.log()

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from smartgw.commands.main import main
 from smartgw_hosts.ownership.clusters import owner
-from tests.support.cluster_lists import config, listed
+from tests.support.cluster_lists import config, cluster_list_entry
 from tests.support.directory_server import list_text
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.generations import Successor, clean, exit_code, handing_over
+from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.state_stores import BUCKET
 
@@ -37,14 +37,14 @@ def test_an_unreachable_cluster_names_only_apps_that_miss_it(tmp_path: Path) -> 
     """17.3: retired and suspended apps return 503 anyway, so they never see the 502."""
     apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
     states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
-    path, own = tmp_path / "clusters.json", listed("c1", 1)
+    path, own = tmp_path / "clusters.json", cluster_list_entry("c1", 1)
     path.write_bytes(list_text(own))
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         gateway = cluster.gateway(config(tmp_path, "c1", file=str(path)))
         change = {"apps": {app: {"state": state} for app, state in states.items()}}
         assert gateway.internal("/api/v3/changes", "POST", change)[0] == 200
-        gone = listed("c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"])
+        gone = cluster_list_entry("c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"])
         path.write_bytes(list_text(own, gone))
         wait_until(lambda: "cluster_unreachable" in gateway.problems())
         assert (
@@ -60,7 +60,7 @@ def test_the_next_generation_alone_reports() -> None:
     """17.5, 11.1: both processes share a name, so the old one's exit is not an outage."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     shared = {"state": {"bucket": BUCKET}}
-    before = handing_over(cluster, {**shared, "processes": {"drain_timeout": PATIENCE}})
+    before = gateway_with_handover(cluster, {**shared, "processes": {"drain_timeout": PATIENCE}})
     after = Successor(before)
     try:
         other = cluster.gateway(shared)
@@ -71,13 +71,13 @@ def test_the_next_generation_alone_reports() -> None:
 
         with before.downstream() as kept:
             kept.send(b"GET / HTTP/1.1\r\nHost: nobody.smart-app.test\r\n\r\n")
-            kept.answer()
+            kept.read_response()
             after.start()
             wait_until(lambda: modes() == ["live", "live"])
         assert exit_code(before) == 0
         assert modes() == ["live", "live"]
     finally:
-        clean(after, before)
+        clean_up_gateways(after, before)
         cluster.stop()
         cluster.nats.stop()
 
@@ -97,7 +97,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         os.kill(one.pid, signal.SIGHUP)
 
         def told() -> bool:
-            one.ask(host.hostname)
+            one.request(host.hostname)
             return {"config_rejected", "clients_rate_limited"} <= other.problems().keys()
 
         wait_until(told)
@@ -106,7 +106,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         assert found["runbook"] == "docs/runbooks.md#config_rejected"
         assert len(found["gateways"]) == 1
         # 17.10: a request that a worker rejected can be found by the ID on its error page.
-        assert one.ask(host.hostname, "/", "GET", "X-Request-Id: mine-1").status == 429
+        assert one.request(host.hostname, "/", "GET", "X-Request-Id: mine-1").status == 429
 
         def kept() -> list[dict[str, str]]:
             listed: dict[str, list[dict[str, str]]]
@@ -127,7 +127,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         assert one.internal(f"/api/v3/apps/{host.app}", "PUT", {"state": "suspended"})[0] == 201
 
         def in_use() -> bool:
-            other.ask(host.hostname)
+            other.request(host.hostname)
             return "app_suspended" in one.problems()
 
         wait_until(in_use)

@@ -63,10 +63,10 @@ def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: 
     hostname = standby.hostname
 
     def wait_for_reason(reason: str) -> None:
-        wait_until(lambda: gateway.reason(host_id) == reason, WAIT_SECONDS, what=reason)
+        wait_until(lambda: gateway.reason(host_id) == reason, WAIT_SECONDS, description=reason)
         wait_until(
             lambda: any(reason in one["message"] for one in problems(gateway)),
-            what=f"a problem that names {reason}",
+            description=f"a problem that names {reason}",
         )
 
     with ThreadPoolExecutor(3) as pool, closing(App()) as app:
@@ -77,15 +77,15 @@ def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: 
             url = f"http://127.0.0.1:{gateway.port}"
             host = DialingHost(owner, app_id, host_id, app.server.port, url, *CHECK)
         with host:
-            wait_until(lambda: gateway.ask(hostname).body == b"owner")
+            wait_until(lambda: gateway.request(hostname).body == b"owner")
             app.running.clear()
-            write = pool.submit(gateway.ask, hostname, "/write", "POST")
-            local = pool.submit(gateway.ask, hostname, "/local")
-            forwarded = pool.submit(clusters.gateways["c2"].ask, hostname, "/forwarded")
+            write = pool.submit(gateway.request, hostname, "/write", "POST")
+            local = pool.submit(gateway.request, hostname, "/local")
+            forwarded = pool.submit(clusters.gateways["c2"].request, hostname, "/forwarded")
             wait_until(lambda: {b"/write", b"/local", b"/forwarded"} <= set(app.received))
             assert local.result().body == b"standby"
             assert forwarded.result().body == b"standby"
-            assert gateway.ask(hostname).body == b"standby"
+            assert gateway.request(hostname).body == b"standby"
             wait_for_reason("app_unresponsive")
 
             app.status = "500 Broken"
@@ -94,10 +94,10 @@ def test_a_frozen_or_failing_app_leaves_and_returns(clusters: Federation, kind: 
             assert app.received.count(b"/write") == 1
             assert all(request.method == "GET" for request in standby.upstream.requests)
             wait_for_reason("app_unhealthy")
-            assert gateway.ask(hostname).body == b"standby"
+            assert gateway.request(hostname).body == b"standby"
 
             app.status = "200 OK"
-            wait_until(lambda: gateway.ask(hostname).body == b"owner", WAIT_SECONDS)
+            wait_until(lambda: gateway.request(hostname).body == b"owner", WAIT_SECONDS)
 
 
 def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
@@ -137,7 +137,7 @@ def test_a_throttled_host_is_a_problem(clusters: Federation, what: str) -> None:
 
     def reported() -> bool:
         for _ in range(10):
-            gateway.ask(good.hostname, "/", "POST")
+            gateway.request(good.hostname, "/", "POST")
         return any(
             one["id"] == "host_failing"
             and one["message"].startswith(f"{bad.host_id} is failing every request")

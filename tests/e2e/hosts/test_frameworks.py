@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
-from tests.support.plain_app import USED, use
+from tests.support.plain_app import EXPECTED_APP_RESULTS, exercise_app
 from tests.support.process_logs import ProcessLog
 from tests.support.servers import die_with, free_port
 
@@ -109,13 +109,13 @@ def test_an_app_of_a_framework(cluster: Cluster, tmp_path: Path, text: str) -> N
         )
     try:
         wait_until(
-            lambda: gateway.ask(f"{name}.{BASE_DOMAIN}").status == 200,
-            within=60,
-            what=(tmp_path / "log").read_text,
+            lambda: gateway.request(f"{name}.{BASE_DOMAIN}").status == 200,
+            timeout=60,
+            description=(tmp_path / "log").read_text,
         )
         host, port = gateway.public
-        found = asyncio.run(use(f"http://{host}:{port}", f"{name}.{BASE_DOMAIN}", name))
-        assert found == {**USED, "limit": found["limit"]}, (tmp_path / "log").read_text()
+        found = asyncio.run(exercise_app(f"http://{host}:{port}", f"{name}.{BASE_DOMAIN}", name))
+        assert found == {**EXPECTED_APP_RESULTS, "limit": found["limit"]}, (tmp_path / "log").read_text()
         server.terminate()
         assert server.wait(30) is not None
         wait_until(lambda: gateway.reason(host_id) == "left")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.budget_gateway import CHAT, Metered
+from tests.support.budget_gateway import CHAT, BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, Sidecar, wait_until
 from tests.support.servers import Server
 from tests.support.tunnel_hosts import DialingHost
@@ -17,8 +17,8 @@ BUDGET = dict.fromkeys(("app", "caller"), 1_000_000_000)
 
 
 @pytest.fixture(scope="module")
-def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
-    with Metered(tmp_path_factory.mktemp("gateway")) as running:
+def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BudgetGateway]:
+    with BudgetGateway(tmp_path_factory.mktemp("gateway")) as running:
         yield running
 
 
@@ -37,7 +37,7 @@ def model_server(connection: Connection) -> None:
 @pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
 @pytest.mark.parametrize(("failing", "remaining"), [("stable", "canary"), ("canary", "stable")])
 def test_the_remaining_server_gets_all_calls(
-    metered: Metered, tmp_path: Path, kind: str, failing: str, remaining: str
+    metered: BudgetGateway, tmp_path: Path, kind: str, failing: str, remaining: str
 ) -> None:
     cluster, gateway = metered.cluster, metered.gateway
     app, catalog = cluster.new_app(), cluster.new_app("catalog")
@@ -45,7 +45,7 @@ def test_the_remaining_server_gets_all_calls(
     (tmp_path / "key").write_text("secret")
 
     def call() -> str:
-        answer = gateway.ask(f"{catalog}.{BASE_DOMAIN}", CHAT, "POST", body=b'{"model": "m"}')
+        answer = gateway.request(f"{catalog}.{BASE_DOMAIN}", CHAT, "POST", body=b'{"model": "m"}')
         assert answer.status == 200, answer.body
         return str(json.loads(answer.body)["deployment"])
 
@@ -56,7 +56,7 @@ def test_the_remaining_server_gets_all_calls(
         host: Server
         if kind == "sidecar":
             host = Sidecar(cluster, host_id, [app], stable.port, raw=False)
-            host.how = options
+            host.mode_flags = options
         else:
             url = f"http://127.0.0.1:{gateway.port}"
             host = DialingHost(cluster, app, host_id, stable.port, url, *options)

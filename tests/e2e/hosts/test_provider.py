@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 from smartgw.features.metering.data.salts import with_salt
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from smartgw_hosts.http.heads import parse_request
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.sidecar.provider import FRESH_SECONDS, FieldFile, Provider, blanked, read_field
-from smartgw_hosts.sidecar.upstream import BOUNDS, NAMES
-from tests.support.budget_gateway import CHAT, Metered, model
+from smartgw_hosts.sidecar.provider import RELOAD_SECONDS, HeaderFile, Provider, blank_out, parse_header_file
+from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS
+from tests.support.budget_gateway import CHAT, BudgetGateway, model
 from tests.support.gateway import BASE_DOMAIN, seed_file, wait_until
 from tests.support.servers import free_port
 from tests.support.upstreams import Connection, Upstream
@@ -30,14 +30,14 @@ LARGE = b"x" * (4 << 20)
 
 
 @pytest.fixture(scope="module")
-def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
-    with Metered(tmp_path_factory.mktemp("metered")) as metered:
+def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BudgetGateway]:
+    with BudgetGateway(tmp_path_factory.mktemp("metered")) as metered:
         yield metered
 
 
 def provider(folder: Path) -> Upstream:
     """Start a model server on `localhost` with TLS. Its CA is `root.pem` in the folder."""
-    authority = new_authority("provider", "localhost", time.time())
+    authority = new_local_ca("provider", "localhost", time.time())
     (folder / "root.pem").write_bytes(authority.root)
     (folder / "site.pem").write_bytes(b"".join(authority.sign(["localhost"], time.time())))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -54,7 +54,7 @@ def provider(folder: Path) -> Upstream:
 
 
 @pytest.mark.parametrize("dials", [False, True])
-def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool) -> None:
+def test_the_host_puts_the_key_in(metered: BudgetGateway, tmp_path: Path, dials: bool) -> None:
     """14.23: a rotated key is used too. The provider is verified and sees no caller data."""
     cluster, gateway, key = metered.cluster, metered.gateway, tmp_path / "provider.key"
     host_id, app = cluster.new_host_id(), cluster.new_app()
@@ -77,7 +77,7 @@ def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool)
 
         def sent() -> str:
             own = "authorization: Bearer own", "Cookie: a=b"
-            answer = gateway.ask(hostname, CHAT, "POST", *own, body=CALL)
+            answer = gateway.request(hostname, CHAT, "POST", *own, body=CALL)
             return far.requests[-1].one("authorization") if b"[DONE]" in answer.body else ""
 
         wait_until(lambda: sent() == "Bearer sk-first")
@@ -85,18 +85,18 @@ def test_the_host_puts_the_key_in(metered: Metered, tmp_path: Path, dials: bool)
         assert request.one("host") == f"localhost:{far.port}"
         for private in (b"127.0.0.1", b"cookie", b"smartgw", hostname.encode()):
             assert private not in request.head.lower()
-        assert gateway.ask(hostname, "/v1/models").body == LARGE
+        assert gateway.request(hostname, "/v1/models").body == LARGE
         # A catalog adds its salt, which providers reject as an unknown field.
         catalog = cluster.new_app()
         metered.put(catalog, catalog={"models": {"m": [{"id": "a", "app": app}]}, "default": "m"})
-        answer = gateway.ask(f"{catalog}.{BASE_DOMAIN}", CHAT, "POST", body=CALL)
+        answer = gateway.request(f"{catalog}.{BASE_DOMAIN}", CHAT, "POST", body=CALL)
         assert b"[DONE]" in answer.body
         assert b"salt" not in far.requests[-1].head + far.requests[-1].body
         # Without the protocol `llm`, only the host protects the account.
         metered.put(app, exposure="public")
-        answer = gateway.ask(hostname, "/", "GET", "OpenAI-Project: other", "X-Api-Key: own")
+        answer = gateway.request(hostname, "/", "GET", "OpenAI-Project: other", "X-Api-Key: own")
         assert answer.body == LARGE
-        assert not answer.all("set-cookie") + answer.all("openai-organization")
+        assert not answer.header_values("set-cookie") + answer.header_values("openai-organization")
         assert not far.requests[-1].all("openai-project") + far.requests[-1].all("x-api-key")
         key.write_text("Bearer sk-second")
         wait_until(lambda: sent() == "Bearer sk-second")
@@ -117,11 +117,11 @@ def test_the_cache_salt_is_omitted_where_it_would_be_rejected(
     """13.19: the salt is removed no matter where the body is split."""
     parts, line = with_salt([b" ", b' {"model": "m"}'], "secret")
     body = b"".join(parts)
-    request = parse_request(b"POST / HTTP/1.1\r\nHost: a\r\n" + line, NAMES, BOUNDS)
+    request = parse_request(b"POST / HTTP/1.1\r\nHost: a\r\n" + line, SIDECAR_HEADERS, BOUNDS)
     salt = Provider(parse_address(url), cache_salt=option).omitted_salt(request)
     expected = {"model": "m"} | ({"cache_salt": "secret"} if is_sent else {})
     for cut in range(len(body)):
-        sent = blanked(body[:cut], 0, salt) + blanked(body[cut:], cut, salt)
+        sent = blank_out(body[:cut], 0, salt) + blank_out(body[cut:], cut, salt)
         assert len(sent) == len(body)
         assert json.loads(sent) == expected
 
@@ -135,12 +135,12 @@ def test_a_broken_file_leaves_the_last_key(
     """
     key = tmp_path / "key"
     key.write_text("first")
-    near = Provider(parse_address("http://127.0.0.1:1"), [FieldFile(b"X-Api-Key", key)])
+    near = Provider(parse_address("http://127.0.0.1:1"), [HeaderFile(b"X-Api-Key", key)])
     key.write_text("secret\r\nX-Other: 1")
     head = b"GET / HTTP/1.1\r\nHost: a\r\nCookie: a=b\r\n%b\r\n\r\n"
     for turn in (1, 2):
-        now = time.monotonic() + turn * FRESH_SECONDS
-        assert near.changed(head % b"x_api_key: own", now) == head % b"X-Api-Key: first"
+        now = time.monotonic() + turn * RELOAD_SECONDS
+        assert near.rewrite_request(head % b"x_api_key: own", now) == head % b"X-Api-Key: first"
     assert len(caplog.records) == 1
     assert "secret" not in caplog.text
 
@@ -149,5 +149,5 @@ def test_a_broken_file_leaves_the_last_key(
 def test_a_wrong_option_is_not_repeated(text: str) -> None:
     """14.20: the option's value might be the key itself."""
     with pytest.raises(ValueError, match="file") as refused:
-        FieldFile(*read_field(text))
+        HeaderFile(*parse_header_file(text))
     assert "secret" not in str(refused.value)

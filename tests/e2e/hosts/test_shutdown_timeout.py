@@ -16,7 +16,7 @@ from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT
 from smartgw_hosts.tunnel import agent
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.generations import exit_code
-from tests.support.hosts.sidecar_client import front
+from tests.support.hosts.sidecar_client import app_with_sidecar
 from tests.support.programs import run
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE, Server
@@ -64,7 +64,7 @@ def stopping_host(
     host: Server
     if kind == "sidecar":
         host = Sidecar(cluster, host_id, [app_id], upstream.port, raw=False)
-        host.how = list(options)
+        host.mode_flags = list(options)
     else:
         url = f"http://127.0.0.1:{gateway.port}"
         host = DialingHost(cluster, app_id, host_id, upstream.port, url, *options)
@@ -126,7 +126,7 @@ def test_a_tunnel_closes_websockets_before_streams(
         stopping = threading.Thread(target=host.end)
         stopping.start()
         try:
-            websocket.rest()
+            websocket.read_to_end()
         finally:
             app.finish.set()
         assert stream.chunk() == b"z"
@@ -137,7 +137,7 @@ def test_a_sidecar_closes_websockets_before_streams(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(server, "UPGRADED_TIMEOUT", 0.1)
     app = StreamingApp()
     with (
-        front(each(app)) as (_, sidecar),
+        app_with_sidecar(each(app)) as (_, sidecar),
         sidecar.connect() as stream,
         sidecar.connect() as websocket,
     ):

@@ -30,7 +30,7 @@ def gateway() -> Iterator[Gateway]:
 
 
 def statuses(gateway: Gateway, hostname: str) -> list[int]:
-    return [gateway.ask(hostname, "/", "POST").status for _ in range(4)]
+    return [gateway.request(hostname, "/", "POST").status for _ in range(4)]
 
 
 def test_sidecar(gateway: Gateway) -> None:

@@ -8,16 +8,16 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
-from smartgw_hosts.registry.anomalies import MOST, REMIND, TERM, WrongClocks
+from smartgw_hosts.registry.anomalies import MAX_SKEWED_HOSTS, SKEW_REMINDER_INTERVAL, SKEW_TTL, ClockSkewTracker
 from smartgw_hosts.registry.records import HostRecord, HostState
 from tests.support.gateway import Cluster, Gateway, Sidecar, wait_until
-from tests.support.hosts.bus_messages import Speaker
+from tests.support.hosts.bus_messages import SimulatedHost
 from tests.support.upstreams import Upstream, serve
 
 AHEAD = "the host's clock differs from the gateway's by +45.0 s"
 
 
-def record(speaker: Speaker, state: HostState, reason: str) -> HostRecord:
+def record(speaker: SimulatedHost, state: HostState, reason: str) -> HostRecord:
     described = speaker.describe()
     return HostRecord(
         speaker.host_id,
@@ -37,36 +37,36 @@ def record(speaker: Speaker, state: HostState, reason: str) -> HostRecord:
 
 def test_a_host_that_nobody_could_get_to_know_is_shown() -> None:
     """1.2: the host is listed with the reason, but no apps, while it keeps sending messages."""
-    clocks, speaker = WrongClocks(), Speaker()
-    assert clocks.note(speaker.message(MessageKind.ANNOUNCE), AHEAD, 100.0)
-    assert not clocks.note(speaker.message(), AHEAD, 105.0)
-    (shown,) = clocks.shown([], 106.0)
+    clocks, speaker = ClockSkewTracker(), SimulatedHost()
+    assert clocks.record(speaker.message(MessageKind.ANNOUNCE), AHEAD, 100.0)
+    assert not clocks.record(speaker.message(), AHEAD, 105.0)
+    (shown,) = clocks.status_records([], 106.0)
     assert (shown.state, shown.reason, shown.detail) == (HostState.PROVISIONAL, "stale", AHEAD)
     assert (shown.host_id, shown.address, shown.apps, shown.since) == (
         *("h1", speaker.address),
         *((), 100.0),
     )
-    assert clocks.shown([], 105.0 + TERM) == []
-    assert clocks.note(speaker.message(), AHEAD, 100.0 + REMIND)
+    assert clocks.status_records([], 105.0 + SKEW_TTL) == []
+    assert clocks.record(speaker.message(), AHEAD, 100.0 + SKEW_REMINDER_INTERVAL)
 
 
 def test_it_is_the_reason_of_who_is_not_routed() -> None:
     """1.5: a serving host is unchanged; one that expired because of skew shows that reason."""
-    clocks, speaker = WrongClocks(), Speaker()
-    clocks.note(speaker.message(), AHEAD, 0.0)
+    clocks, speaker = ClockSkewTracker(), SimulatedHost()
+    clocks.record(speaker.message(), AHEAD, 0.0)
     healthy = record(speaker, HostState.HEALTHY, "verified")
-    assert clocks.shown([healthy], 1.0) == [healthy]
-    (shown,) = clocks.shown([record(speaker, HostState.UNHEALTHY, "lease_expired")], 1.0)
+    assert clocks.status_records([healthy], 1.0) == [healthy]
+    (shown,) = clocks.status_records([record(speaker, HostState.UNHEALTHY, "lease_expired")], 1.0)
     assert (shown.state, shown.reason, shown.detail) == (HostState.UNHEALTHY, "stale", AHEAD)
 
 
 def test_they_are_few() -> None:
     """Only the newest entries are kept, no matter how many hosts report."""
-    clocks = WrongClocks()
-    for n in range(3 * MOST):
-        clocks.note(Speaker(f"h{n}").message(), AHEAD, 1.0)
-    shown = clocks.shown([], 1.0)
-    assert (len(shown), shown[-1].host_id) == (MOST, f"h{3 * MOST - 1}")
+    clocks = ClockSkewTracker()
+    for n in range(3 * MAX_SKEWED_HOSTS):
+        clocks.record(SimulatedHost(f"h{n}").message(), AHEAD, 1.0)
+    shown = clocks.status_records([], 1.0)
+    assert (len(shown), shown[-1].host_id) == (MAX_SKEWED_HOSTS, f"h{3 * MAX_SKEWED_HOSTS - 1}")
 
 
 class Wrong(Sidecar):
@@ -97,12 +97,12 @@ def test_status_and_the_hosts_own_log_say_so(cluster: Cluster, gateway: Gateway)
     wrong = Wrong(cluster, host_id, ["shop"], app.port, raw=False)
     try:
         wrong.spawn()
-        wait_until(lambda: gateway.reason(host_id) == "stale", what=wrong.log)
+        wait_until(lambda: gateway.reason(host_id) == "stale", description=wrong.log)
         assert "clock is +9" in gateway.hosts()[host_id]["detail"]
-        wait_until(lambda: "synchronize the clock" in wrong.log(), what=wrong.log)
+        wait_until(lambda: "synchronize the clock" in wrong.log(), description=wrong.log)
         assert "s ahead of the clock of gateway" in wrong.log()
         # The apps that the host announces are ignored.
-        assert gateway.ask("shop.smart-app.test").status == 404
+        assert gateway.request("shop.smart-app.test").status == 404
     finally:
         wrong.stop()
         app.close()

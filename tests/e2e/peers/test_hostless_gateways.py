@@ -34,7 +34,7 @@ def rejections(gateway: Gateway) -> float:
 
 def write_all(gateway: Gateway, hostname: str, bodies: list[bytes]) -> Counter[int]:
     with ThreadPoolExecutor(8) as pool:
-        answers = pool.map(lambda body: gateway.ask(hostname, "/", "POST", body=body), bodies)
+        answers = pool.map(lambda body: gateway.request(hostname, "/", "POST", body=body), bodies)
         return Counter(answer.status for answer in answers)
 
 
@@ -49,7 +49,7 @@ def check_writes(sender: Gateway, host: TunneledHost, *, hostless: Gateway) -> N
         assert write_all(sender, host.hostname, bodies) == {200: 40}
         return rejections(hostless) > before
 
-    wait_until(write_until_rejected, what="a forward to the gateway without a host")
+    wait_until(write_until_rejected, description="a forward to the gateway without a host")
     # These are too large to retry, so they must reach the right gateway on the first attempt.
     uploads = [bytes([number]) * 200_000 for number in range(16)]
     assert write_all(sender, host.hostname, uploads) == {200: 16}
@@ -72,6 +72,6 @@ def test_each_app_is_served_by_the_gateway_with_its_host(clusters: Federation) -
 def test_an_app_without_any_host_gets_503(clusters: Federation) -> None:
     hostname = clusters.hostname(clusters.app("c2"))
     for _ in range(5):
-        answer = clusters.gateways["c1"].ask(hostname, "/", "POST", body=b"x")
-        assert (answer.status, answer.one("x-smartgw-request-sent")) == (503, "none")
+        answer = clusters.gateways["c1"].request(hostname, "/", "POST", body=b"x")
+        assert (answer.status, answer.header("x-smartgw-request-sent")) == (503, "none")
         assert b"no_upstream" in answer.body

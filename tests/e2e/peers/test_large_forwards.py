@@ -11,13 +11,13 @@ import pytest
 from tests.support.federation import Federation
 from tests.support.gateway import Host
 from tests.support.large_bodies import (
-    BODY,
-    GROWTH,
+    LARGE_BODY_BYTES,
+    MAX_GROWTH_MIB,
     MIB,
     download,
     settled_growth,
     sink_and_source,
-    upload_held,
+    upload_to_stalled_host,
 )
 
 
@@ -50,7 +50,7 @@ def test_a_large_body_down_with_a_stalled_reader(clusters: Federation, host: Hos
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
         download(entry, host, 32 * MIB, 0.3)
-    assert settled_growth(lambda: download(entry, host, BODY, 1.0), entry, owner) < GROWTH
+    assert settled_growth(lambda: download(entry, host, LARGE_BODY_BYTES, 1.0), entry, owner) < MAX_GROWTH_MIB
 
 
 def test_a_large_body_up_with_a_stalled_host(
@@ -59,8 +59,8 @@ def test_a_large_body_up_with_a_stalled_host(
     """3.6, 4.5: forward 96 MiB to a host that pauses reading."""
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
-        upload_held(entry, host, 32 * MIB, hold, 0.3)
-    growth = settled_growth(lambda: upload_held(entry, host, BODY, hold, 1.0), entry, owner)
-    assert growth < GROWTH
+        upload_to_stalled_host(entry, host, 32 * MIB, hold, 0.3)
+    growth = settled_growth(lambda: upload_to_stalled_host(entry, host, LARGE_BODY_BYTES, hold, 1.0), entry, owner)
+    assert growth < MAX_GROWTH_MIB
     time.sleep(0.1)
     assert clusters.metric("c2", "smartgw_requests_in_flight") == 0

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 from smartgw.transport import peer_tls
-from smartgw.transport.upstream.peer_pool import FIRST_DIALS
+from smartgw.transport.upstream.peer_pool import INITIAL_DIAL_WINDOW
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, Host, wait_until
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE, free_port
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
@@ -44,7 +44,7 @@ def app(clusters: Federation) -> str:
     return clusters.app("c2")
 
 
-def told(answer: Answer) -> dict[str, str]:
+def told(answer: RawResponse) -> dict[str, str]:
     """Return the headers that the host received by lowercase name, with duplicates joined."""
     assert answer.status == 200, answer
     found: dict[str, str] = {}
@@ -70,7 +70,7 @@ def test_the_owner_serves_and_its_host_is_told_the_client(clusters: Federation, 
     host = clusters.host("c2", app)
     raw_target = "/a%2Fb%27c%3Bd/%2520?x=%21&y=a+b&"
     for kind in ("GET", "DELETE", "OPTIONS", "PROPFIND"):
-        answer = clusters.gateways["c1"].ask(host.hostname, raw_target, kind, "X-A: 1", "X-A: 2")
+        answer = clusters.gateways["c1"].request(host.hostname, raw_target, kind, "X-A: 1", "X-A: 2")
         fields = told(answer)
         assert fields["x-forwarded-for"] == "127.0.0.1"
         assert fields["x-forwarded-proto"] == "http"
@@ -97,7 +97,7 @@ def test_a_head_within_the_bounds_is_so_at_the_owner(
         head += "b" * (32_768 - len(head))
     with clusters.gateways["c1"].downstream() as client:
         client.send(head.encode(), b"\r\n\r\n")
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
     host.stop()
 
 
@@ -117,7 +117,7 @@ def test_an_answer_within_the_bounds_is_so_through_a_forward(
         connection.send(head, b"\r\n\r\n")
 
     host = clusters.host("c2", app, each(behavior))
-    assert clusters.gateways["c1"].ask(host.hostname, "/", "POST").status == 200
+    assert clusters.gateways["c1"].request(host.hostname, "/", "POST").status == 200
     host.stop()
 
 
@@ -148,12 +148,12 @@ def test_links_are_kept(clusters: Federation, app: str) -> None:
     """4.5: 100 sequential requests open at most one peer connection."""
     host = clusters.host("c2", app)
     gateway = clusters.gateways["c1"]
-    gateway.ask(host.hostname)
+    gateway.request(host.hostname)
     opened = links(gateway)
     with gateway.downstream() as client:
         for _ in range(100):
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
     assert links(gateway) <= opened + 1
     host.stop()
 
@@ -182,7 +182,7 @@ def test_bodies_trailers_and_interim_answers(clusters: Federation, app: str) -> 
         second = client.head()
         assert sorted((first.status, second.status)) == [100, 102]
         client.send(body)
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
     assert (answer.status, answer.body) == (201, b"hello")
     assert dict(answer.trailers)[b"X-Sum"] == hashlib.sha256(bytes(1 << 17)).hexdigest().encode()
     (request,) = host.upstream.requests
@@ -205,7 +205,7 @@ def test_an_early_answer_reaches_the_client(clusters: Federation, app: str) -> N
         )
         sender = threading.Thread(target=_send_all, args=(client, 28 << 20), daemon=True)
         sender.start()
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
         sender.join(PATIENCE)
     assert (answer.status, answer.body) == (413, b"too much")
     host.stop()
@@ -239,9 +239,9 @@ def test_events_arrive_one_by_one(clusters: Federation, app: str) -> None:
         client.send(f"GET /sse HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         client.final_head()
         for number in range(5):
-            assert client.until(b"data: %d\n\n\r\n" % number) is not None
+            assert client.read_until(b"data: %d\n\n\r\n" % number) is not None
             taken.release()
-        assert client.until(b"0\r\n\r\n") is not None
+        assert client.read_until(b"0\r\n\r\n") is not None
     host.stop()
 
 
@@ -259,15 +259,15 @@ def test_websockets_pass(clusters: Federation, app: str) -> None:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         answer = client.head()
         assert answer.status == 101
-        assert client.take(5) == b"first"
+        assert client.read_exactly(5) == b"first"
         for size in (1, 125, 70_000):
             client.send(b"a" * size)
-            assert client.take(size) == b"A" * size
+            assert client.read_exactly(size) == b"A" * size
     wait_until(
-        lambda: clusters.metric("c1", "smartgw_upgraded_connections") == 0, what="the relay's end"
+        lambda: clusters.metric("c1", "smartgw_upgraded_connections") == 0, description="the relay's end"
     )
     wait_until(
-        lambda: clusters.metric("c2", "smartgw_upgraded_connections") == 0, what="the relay's end"
+        lambda: clusters.metric("c2", "smartgw_upgraded_connections") == 0, description="the relay's end"
     )
     host.stop()
 
@@ -283,7 +283,7 @@ def test_a_client_that_goes_away_cancels_the_work(clusters: Federation, app: str
     host = clusters.host("c2", app, each(behavior))
     with clusters.gateways["c1"].downstream() as client:
         client.send(f"GET /slow HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        wait_until(lambda: host.upstream.requests, what="the request at the host")
+        wait_until(lambda: host.upstream.requests, description="the request at the host")
     assert ended.wait(PATIENCE)
     host.stop()
 
@@ -301,9 +301,9 @@ def test_an_answer_that_breaks_off_is_never_a_whole_one(clusters: Federation, ap
     with clusters.gateways["c1"].downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         client.final_head()
-        assert client.until(b"hello\r\n") is not None
+        assert client.read_until(b"hello\r\n") is not None
         taken.set()
-        assert not client.rest().endswith(b"0\r\n\r\n")
+        assert not client.read_to_end().endswith(b"0\r\n\r\n")
         assert client.ended
     host.stop()
 
@@ -369,11 +369,11 @@ def test_who_does_not_prove_the_key_gets_no_request(
     impostor = Impostor(IMPOSTORS[kind])
     clusters.follow(changed={"c2": {"gateways": [f"http://127.0.0.1:{impostor.port}"]}})
     try:
-        answer = clusters.gateways["c1"].ask(
+        answer = clusters.gateways["c1"].request(
             clusters.hostname(app), "/secret", "POST", "X-Secret: 1", body=b"secret"
         )
         assert answer.status in (502, 503, 504)
-        assert answer.one("x-smartgw-request-sent") in ("none", "")
+        assert answer.header("x-smartgw-request-sent") in ("none", "")
     finally:
         clusters.follow()
         impostor.close()
@@ -388,10 +388,10 @@ def test_tls_with_another_key_is_told_nothing(clusters: Federation, app: str, wh
     if not clusters.tls:
         pytest.skip("plain links have no certificate")
     key = STRANGER if who == "stranger" else clusters.key("c1")
-    impostor = Impostor(OK % (0, b""), peer_tls.receiving(key, "c2"))
+    impostor = Impostor(OK % (0, b""), peer_tls.peer_server_context(key, "c2"))
     clusters.follow(changed={"c2": {"gateways": [f"https://127.0.0.1:{impostor.port}"]}})
     try:
-        answer = clusters.gateways["c1"].ask(clusters.hostname(app), "/secret", "POST", body=b"x")
+        answer = clusters.gateways["c1"].request(clusters.hostname(app), "/secret", "POST", body=b"x")
         assert answer.status in (502, 503, 504)
     finally:
         clusters.follow()
@@ -422,12 +422,12 @@ def test_a_listener_named_in_every_field_gets_no_connection(clusters: Federation
     fields.append(f"Forwarded: for=1.2.3.4;host={where};by={where}")
     target = f"/?owner=http://{where}&cluster={where}&peer=http://{where}/&next=//{where}/"
     for gateway in clusters.gateways.values():
-        assert gateway.ask(host.hostname, target, "GET", *fields).status == 200
+        assert gateway.request(host.hostname, target, "GET", *fields).status == 200
     host.stop()
     dead = clusters.app("c2")
     for gateway in clusters.gateways.values():
         for method in ("GET", "POST"):
-            gateway.ask(clusters.hostname(dead), target, method, *fields)
+            gateway.request(clusters.hostname(dead), target, method, *fields)
     time.sleep(0.2)
     assert named.connections == 0
     named.close()
@@ -445,7 +445,7 @@ def test_the_directorys_gateways_are_never_dialed_as_hosts(clusters: Federation,
             host.publish()
             wait_until(
                 lambda host=host: "gateway" in str(_shown(clusters, host)),  # type: ignore[misc]
-                what="the address refused",
+                description="the address refused",
             )
             host.stop()
         # The address may still be dialed as a peer gateway.
@@ -470,13 +470,13 @@ def test_a_gateway_that_is_away_is_asked_last(clusters: Federation, app: str) ->
     clusters.follow(changed={"c2": {"gateways": [away, *clusters.urls["c2"]]}})
     try:
         for method in ("GET", "POST") * 15:
-            assert clusters.gateways["c1"].ask(host.hostname, "/", method).status == 200
+            assert clusters.gateways["c1"].request(host.hostname, "/", method).status == 200
         failed = clusters.metric(
             "c1", 'smartgw_peer_connection_failures_total{reason="unreachable"}'
         )
         # After the first failure, the gateway is only probed in the background.
         for _ in range(20):
-            clusters.gateways["c1"].ask(host.hostname)
+            clusters.gateways["c1"].request(host.hostname)
         later = clusters.metric(
             "c1", 'smartgw_peer_connection_failures_total{reason="unreachable"}'
         )
@@ -507,7 +507,7 @@ def test_the_load_goes_to_all_gateways_of_a_peer(clusters: Federation, app: str)
         wait_until(lambda: len(slow.upstream.requests) == 24)
         everybody.set()
         for client in clients:
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
             client.close()
         assert _accepted(second) >= 8
     finally:
@@ -532,7 +532,7 @@ def test_a_burst_at_a_gateway_that_drops_handshakes(clusters: Federation, app: s
         stack.callback(clusters.follow)
         clusters.follow(changed={"c2": {"gateways": [f"https://127.0.0.1:{relay.port}"]}})
         entry = clusters.gateways["c1"]
-        clients = [stack.enter_context(entry.downstream()) for _ in range(2 * FIRST_DIALS)]
+        clients = [stack.enter_context(entry.downstream()) for _ in range(2 * INITIAL_DIAL_WINDOW)]
         entry.freeze()
         for client in clients:
             client.send(HANDSHAKE.format(hostname=host.hostname).encode())
@@ -565,17 +565,17 @@ def test_a_list_without_a_peer_ends_new_requests_and_no_stream(
     with gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         assert client.final_head().status == 200
-        assert client.take(5) == b"first"
+        assert client.read_exactly(5) == b"first"
         clusters.follow("c2")
         try:
             before = len(host.upstream.requests)
-            assert gateway.ask(host.hostname).status in (404, 503)
+            assert gateway.request(host.hostname).status in (404, 503)
             assert len(host.upstream.requests) == before
             more.set()
-            assert client.take(5) == b"later"
+            assert client.read_exactly(5) == b"later"
         finally:
             clusters.follow()
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200
     host.stop()
 
 
@@ -585,11 +585,11 @@ def test_a_new_key_is_taken_with_overlap(clusters: Federation, app: str) -> None
     gateway = clusters.gateways["c1"]
     now, following = clusters.key("c2"), STRANGER
     both = [following.public_key.text, now.public_key.text]
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200
     for keys in (both, both[::-1], [both[1]]):
         clusters.follow(changed={"c2": {"keys": keys}})
         for method in ("GET", "POST"):
-            assert gateway.ask(host.hostname, "/", method).status == 200
+            assert gateway.request(host.hostname, "/", method).status == 200
     host.stop()
 
 
@@ -600,14 +600,14 @@ def test_workers_forward_and_receive(tmp_path: Path) -> None:
         host = made.host("c2", made.app("c2"))
         gateway = made.gateways["c1"]
         # After this many responses, every worker on both sides knows about the other cluster.
-        wait_until(lambda: all(gateway.ask(host.hostname).status == 200 for _ in range(12)))
+        wait_until(lambda: all(gateway.request(host.hostname).status == 200 for _ in range(12)))
         forwards = made.metric("c1", 'smartgw_peer_requests_sent_total{kind="affinity"}')
         marks = made.metric("c2", "smartgw_forward_tokens_accepted_total")
         clients = [gateway.downstream() for _ in range(16)]
         for client in clients:
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         for client in clients:
-            assert told(client.answer())["x-forwarded-for"] == "127.0.0.1"
+            assert told(client.read_response())["x-forwarded-for"] == "127.0.0.1"
             client.close()
         assert (
             made.metric("c1", 'smartgw_peer_requests_sent_total{kind="affinity"}') == forwards + 16

@@ -28,7 +28,7 @@ from smartgw.routing.clusters.peer_hello import hello
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.raw_peer import ASKED, Forwarder, cluster_key, entry, write_list
 from tests.support.servers import free_port
 
@@ -68,7 +68,7 @@ class Receiver:
     def put_back(self) -> None:
         """List what all tests start with again, and wait until it is in force."""
         self.list()
-        wait_until(lambda: self.opens(cluster_key("c2")), what="the list put back")
+        wait_until(lambda: self.opens(cluster_key("c2")), description="the list put back")
 
     def opens(self, key: Identity, sender: str = "c2") -> bool:
         """Whether a link of this cluster with this key is opened."""
@@ -103,7 +103,7 @@ def receiver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Receiver]:
         made.cluster.stop()
 
 
-def told(answer: Answer) -> dict[str, str]:
+def told(answer: RawResponse) -> dict[str, str]:
     """What the host was told: its request's fields, lower case; several are joined."""
     assert answer.status == 200, answer
     found: dict[str, str] = {}
@@ -113,7 +113,7 @@ def told(answer: Answer) -> dict[str, str]:
     return found
 
 
-def assert_plain(answer: Answer) -> None:
+def assert_plain(answer: RawResponse) -> None:
     """The request was served as one of the socket's address, and no mark reached the host."""
     fields = told(answer)
     assert fields["x-forwarded-for"] == "127.0.0.1"
@@ -121,11 +121,11 @@ def assert_plain(answer: Answer) -> None:
     assert not any(name.startswith("x-smartgw-forward") for name in fields)
 
 
-def assert_refused(answer: Answer) -> None:
+def assert_refused(answer: RawResponse) -> None:
     """The gateway did not serve it, and its sender can tell that from an answer of the app."""
     assert answer.status == 502
     assert json.loads(answer.body)["error"]["reason"] == "forward_refused"
-    assert answer.one("x-smartgw-answer") == "failed=forward_refused; sent=none"
+    assert answer.header("x-smartgw-answer") == "failed=forward_refused; sent=none"
 
 
 # ---- who is believed ----
@@ -164,7 +164,7 @@ def test_what_a_client_says_of_itself_does_not_get_past_the_mark(receiver: Recei
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
         lies = ("X-Forwarded-For: 6.6.6.6", "Forwarded: for=6.6.6.6", "X-Forwarded-Proto: ftp")
         peer.send(value, host.hostname, "/", "GET", *lies)
-        fields = told(peer.client.answer())
+        fields = told(peer.client.read_response())
     assert fields["x-forwarded-for"] == CLIENT
     assert fields["x-forwarded-proto"] == "https"
     assert "6.6.6.6" not in fields["forwarded"]
@@ -176,7 +176,7 @@ def test_a_mark_also_of_a_write_with_a_body(receiver: Receiver) -> None:
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname, "/up", "POST")
         peer.send(value, host.hostname, "/up", "POST", body=b"x" * 100_000)
-        answer = peer.client.answer("POST")
+        answer = peer.client.read_response("POST")
         assert told(answer)["x-forwarded-for"] == CLIENT
         assert json.loads(answer.body)["body"] == 100_000
         # The next one on the same link.
@@ -218,9 +218,9 @@ def test_hundreds_of_handshakes_at_once(receiver: Receiver) -> None:
         first = connect("127.0.0.8", 1)[0]
         oldest, second, *_ = connect("127.0.0.9", auxiliary_limit(files))
         assert oldest.closed()
-        assert gateway.ask(receiver.host.hostname).status == 200
+        assert gateway.request(receiver.host.hostname).status == 200
         for one in (first, second):
-            pinned_tls.sending().wrap_socket(one.socket).close()
+            pinned_tls.pinned_client_context().wrap_socket(one.socket).close()
 
 
 # ---- who is not ----
@@ -232,7 +232,7 @@ def test_a_mark_without_a_link_is_dropped(receiver: Receiver) -> None:
     with receiver.forwarder() as peer, receiver.forwarder() as client:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
         client.send(value, host.hostname)
-        assert_plain(client.client.answer())
+        assert_plain(client.client.read_response())
     assert receiver.refused("no_peer_connection") == before + 1
 
 
@@ -246,7 +246,7 @@ def test_a_replayed_forward_is_refused(receiver: Receiver, how: str) -> None:
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
         peer.send(value, host.hostname)
-        assert told(peer.client.answer())["x-forwarded-for"] == CLIENT
+        assert told(peer.client.read_response())["x-forwarded-for"] == CLIENT
         other = peer
         if how == "after 1 s":
             time.sleep(1.0)
@@ -256,7 +256,7 @@ def test_a_replayed_forward_is_refused(receiver: Receiver, how: str) -> None:
             other = Forwarder(sister.public).open()
         with other:
             other.send(value, host.hostname)
-            assert_refused(other.client.answer())
+            assert_refused(other.client.read_response())
     if sister is not None:
         sister.stop()
     else:
@@ -272,7 +272,7 @@ def test_a_late_or_early_forward_is_refused(receiver: Receiver, shift: int) -> N
         mark = peer.open().mark(host.app)
         late = peer.sealed(peer.mark(host.app, time_ms=mark.time_ms + shift), host.hostname)
         peer.send(late, host.hostname)
-        assert_refused(peer.client.answer())
+        assert_refused(peer.client.read_response())
         # Its counter did not count either: an honest one with the same is good.
         peer.counter = 0
         assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
@@ -290,7 +290,7 @@ def test_a_mark_is_for_its_request_only(receiver: Receiver, what: str) -> None:
         target = "/a?B" if what == "target" else "/a?b"
         hostname = second.hostname if what == "host" else host.hostname
         peer.send(value, hostname, target, method)
-        assert_refused(peer.client.answer(method))
+        assert_refused(peer.client.read_response(method))
     second.stop()
     assert receiver.refused("bad_mac") == before + 1
 
@@ -307,10 +307,10 @@ def test_each_bit_of_a_mark_counts(receiver: Receiver) -> None:
             altered = bytearray(raw)
             altered[bit // 8] ^= 1 << bit % 8
             peer.send(base64.b64encode(altered), host.hostname)
-            assert_refused(peer.client.answer())
+            assert_refused(peer.client.read_response())
         # None of them has used up the counter of the honest one.
         peer.send(value, host.hostname)
-        assert told(peer.client.answer())["x-forwarded-for"] == CLIENT
+        assert told(peer.client.read_response())["x-forwarded-for"] == CLIENT
     assert sum(map(receiver.refused, faults)) == before + len(raw) * 8
 
 
@@ -325,9 +325,9 @@ def test_garbage_is_refused_on_a_link_and_dropped_elsewhere(
     hostname = receiver.host.hostname
     with receiver.forwarder() as peer, receiver.forwarder() as client:
         client.send(value, hostname)
-        assert_plain(client.client.answer())
+        assert_plain(client.client.read_response())
         peer.open().send(value, hostname)
-        assert_refused(peer.client.answer())
+        assert_refused(peer.client.read_response())
 
 
 def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Receiver) -> None:
@@ -341,12 +341,12 @@ def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Rece
             peer.open()
             for method in ("GET", "POST") * 10:
                 peer.send(None, host.hostname, "/", method)
-                assert_refused(peer.client.answer(method))
+                assert_refused(peer.client.read_response(method))
             assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
         assert len(host.upstream.requests) == before + 1
         # The address of that gateway has its whole windows left.
-        assert gateway.ask(host.hostname).one("x-ratelimit-remaining") == "4"
-        assert gateway.ask("nobody.apps.test").one("x-ratelimit-remaining") == "4"
+        assert gateway.request(host.hostname).header("x-ratelimit-remaining") == "4"
+        assert gateway.request("nobody.apps.test").header("x-ratelimit-remaining") == "4"
     finally:
         gateway.stop()
 
@@ -358,9 +358,9 @@ def test_two_marks_are_none(receiver: Receiver) -> None:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
         again = f"X-Smartgw-Forward: {value.decode()}"
         peer.send(value, host.hostname, "/", "GET", again)
-        assert_refused(peer.client.answer())
+        assert_refused(peer.client.read_response())
         peer.send(None, host.hostname, "/", "GET", again, again)
-        assert_refused(peer.client.answer())
+        assert_refused(peer.client.read_response())
     assert receiver.refused("multiple_tokens") == before + 2
 
 
@@ -370,7 +370,7 @@ def test_a_mark_may_stand_anywhere_in_the_head(receiver: Receiver) -> None:
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
         peer.send(None, host.hostname, "/", "GET", f"x-SmartGW-forward: {value.decode()}")
-        assert told(peer.client.answer())["x-forwarded-for"] == CLIENT
+        assert told(peer.client.read_response())["x-forwarded-for"] == CLIENT
 
 
 def test_a_mark_under_another_key_is_refused(receiver: Receiver) -> None:
@@ -386,14 +386,14 @@ def test_a_mark_under_another_key_is_refused(receiver: Receiver) -> None:
         ):
             with receiver.forwarder(sender=sender, receiver=receiver_id, key=key) as other:
                 other.link = link
-                stolen = other.ring.sent_under(receiver_id, *other.ring.offers(receiver_id))
+                stolen = other.ring.sending_key(receiver_id, *other.ring.offers(receiver_id))
                 assert stolen is not None
                 assert link is not None
                 mark = peer.mark(host.app)
                 raw = base64.b64decode(peer.sealed(mark, host.hostname))
                 foreign = raw[:1] + stolen.key_id + raw[1 + KEY_ID_BYTES : -TAG_BYTES]
                 peer.send(base64.b64encode(foreign + bytes(TAG_BYTES)), host.hostname)
-                assert_refused(peer.client.answer())
+                assert_refused(peer.client.read_response())
     assert receiver.refused("unknown_key") == before + 3
 
 
@@ -413,7 +413,7 @@ def test_a_question_of_a_stranger_gets_what_every_reserved_path_gets(receiver: R
                 f"POST /.well-known/smartgw/other HTTP/1.1\r\nHost: {hostname}\r\n"
                 "Content-Length: 0\r\n\r\n".encode()
             )
-            other = peer.client.answer("POST")
+            other = peer.client.read_response("POST")
             assert (other.status, other.framing) == (refusal.status, refusal.framing)
             reason = json.loads(refusal.body)["error"]["reason"]
             assert json.loads(other.body)["error"]["reason"] == reason
@@ -445,7 +445,7 @@ def test_only_the_exact_question_opens_a_link(
             f"x-smartgw-link: {value.decode()}\r\n"
             f"Content-Length: {len(body)}\r\n\r\n{body}".encode()
         )
-        assert peer.client.answer(method).status == 404
+        assert peer.client.read_response(method).status == 404
 
 
 def test_a_question_serves_on_its_connection_only(receiver: Receiver) -> None:
@@ -469,7 +469,7 @@ def test_a_link_over_tls_is_of_the_clusters_key(receiver: Receiver) -> None:
         assert peer.tls.version() == "TLSv1.3"
         # Who marks nothing is a client there as well.
         peer.send(None, receiver.host.hostname)
-        assert_plain(peer.client.answer())
+        assert_plain(peer.client.read_response())
     with pytest.raises(ssl.SSLError), receiver.forwarder() as plain:
         # The public listener does not speak TLS.
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(
@@ -495,7 +495,7 @@ def test_the_links_of_a_removed_cluster_end(receiver: Receiver, state: str) -> N
     c3 = entry("c3", "http://127.0.0.1:3")
     receiver.list(entry("c2", "http://127.0.0.1:1"), c3)
     try:
-        wait_until(lambda: receiver.opens(cluster_key("c3"), "c3"), what="c3 known")
+        wait_until(lambda: receiver.opens(cluster_key("c3"), "c3"), description="c3 known")
         with (
             receiver.forwarder() as idle,
             receiver.forwarder() as busy,
@@ -528,11 +528,11 @@ def test_keys_are_replaced_with_overlap(receiver: Receiver) -> None:
         before.open()
         receiver.list(entry("c2", "http://127.0.0.1:1", keys=(now, following)))
         try:
-            wait_until(lambda: receiver.opens(following), what="the next key known")
+            wait_until(lambda: receiver.opens(following), description="the next key known")
             assert receiver.opens(now)
             assert told(before.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
             receiver.list(entry("c2", "http://127.0.0.1:1", keys=(following,)))
-            wait_until(lambda: not receiver.opens(now), what="the key before forgotten")
+            wait_until(lambda: not receiver.opens(now), description="the key before forgotten")
             assert receiver.opens(following)
             assert_refused(before.forward(host.app, host.hostname))
         finally:
@@ -552,7 +552,7 @@ def test_the_list_last_seen_verifies_when_it_is_away(receiver: Receiver) -> None
             receiver.file.write_text("broken")
             wait_until(
                 lambda: b'"mode":"unknown"' in gateway.internal("/api/v3/status")[1],
-                what="the grace over",
+                description="the grace over",
             )
             assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
             with Forwarder(gateway.public) as late:
@@ -580,8 +580,8 @@ def test_what_is_left_of_the_deadline_is_obeyed(receiver: Receiver) -> None:
             peer.send(value, host.hostname, "/", method, body=sent)
             # Well below the 30 s of the gateway's own.
             peer.client.socket.settimeout(20)
-            answer = peer.client.answer(method)
+            answer = peer.client.read_response(method)
             assert answer.status == 504
-            if "close" in answer.one("connection"):
+            if "close" in answer.header("connection"):
                 break
     host.stop()

@@ -16,8 +16,8 @@ from smartgw.proxy.plugins.compress import MAX_ENCODERS, coding_for, new_encoder
 from tests.support.browser import Chromium
 from tests.support.gateway import BROWSER_DOMAIN, Host
 from tests.support.http2 import Http2Client
-from tests.support.plugin_gateway import Plugged
-from tests.support.raw_http import Answer
+from tests.support.plugin_gateway import PluginGateway
+from tests.support.raw_http import RawResponse
 from tests.support.servers import find_binary
 from tests.support.upstreams import Connection, Request, each
 
@@ -45,45 +45,45 @@ def texts(connection: Connection, request: Request) -> None:
 
 
 @pytest.fixture(scope="module")
-def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
     """A gateway whose apps have plugins."""
-    with Plugged(tmp_path_factory.mktemp("compress")) as plugged:
+    with PluginGateway(tmp_path_factory.mktemp("compress")) as plugged:
         yield plugged
 
 
 @pytest.fixture(scope="module")
-def host(plugged: Plugged) -> Host:
+def host(plugged: PluginGateway) -> Host:
     """An app with compression, which must be applied only once even if configured several times."""
     return plugged.app([{"compress": {}}, {"compress": {}}], each(texts))
 
 
 @pytest.fixture
-def ask(plugged: Plugged, host: Host) -> Callable[..., Answer]:
+def ask(plugged: PluginGateway, host: Host) -> Callable[..., RawResponse]:
     """Return a function that requests a content type with a given Accept-Encoding header."""
 
-    def get(path: str, accepted: str, *fields: str, **more: Any) -> Answer:
+    def get(path: str, accepted: str, *fields: str, **more: Any) -> RawResponse:
         method = more.pop("method", "GET")
         lines = (f"Accept-Encoding: {accepted}", *fields)
-        return plugged.gateway.ask(host.hostname, f"/{path}", method, *lines)
+        return plugged.gateway.request(host.hostname, f"/{path}", method, *lines)
 
     return get
 
 
 @pytest.mark.parametrize("coding", UNPACK)
-def test_a_text_is_compressed(ask: Callable[..., Answer], coding: str) -> None:
+def test_a_text_is_compressed(ask: Callable[..., RawResponse], coding: str) -> None:
     """15.13: the body decompresses to the app's exact bytes, and the headers describe
     the encoding.
     """
     answer = ask("text.html", coding)
-    assert answer.one("content-encoding") == coding
+    assert answer.header("content-encoding") == coding
     assert UNPACK[coding](answer.body) == TEXT
     assert len(answer.body) < len(TEXT) / 2
-    assert (answer.one("etag"), answer.one("vary")) == (
+    assert (answer.header("etag"), answer.header("vary")) == (
         f'W/"a-smartgw-{coding}"',
         "Accept-Encoding",
     )
-    assert not answer.all("accept-ranges")
-    assert answer.framing == "chunked" or int(answer.one("content-length")) == len(answer.body)
+    assert not answer.header_values("accept-ranges")
+    assert answer.framing == "chunked" or int(answer.header("content-length")) == len(answer.body)
 
 
 @pytest.mark.parametrize(
@@ -94,29 +94,29 @@ def test_a_text_is_compressed(ask: Callable[..., Answer], coding: str) -> None:
         *(("text.css/Cache-Control=no-transform", False), ("text.css/Content-Digest=x", False)),
     ],
 )
-def test_what_stays_as_it_is(ask: Callable[..., Answer], path: str, varies: bool) -> None:
+def test_what_stays_as_it_is(ask: Callable[..., RawResponse], path: str, varies: bool) -> None:
     """15.13: this covers event streams, responses with cookies, no-transform and non-text types."""
     answer = ask(path, BROWSER)
-    assert (answer.body, answer.one("etag")) == (TEXT, '"a"')
-    assert int(answer.one("content-length")) == len(TEXT)
-    assert not answer.all("vary")
+    assert (answer.body, answer.header("etag")) == (TEXT, '"a"')
+    assert int(answer.header("content-length")) == len(TEXT)
+    assert not answer.header_values("vary")
 
 
-def test_a_client_that_wants_none(ask: Callable[..., Answer]) -> None:
+def test_a_client_that_wants_none(ask: Callable[..., RawResponse]) -> None:
     """RFC 9110 12.5.5: Vary tells caches that other clients get a different encoding."""
     answer = ask("application.json", "identity")
-    assert (answer.body, answer.one("vary")) == (TEXT, "Accept-Encoding")
-    assert not answer.all("content-encoding")
+    assert (answer.body, answer.header("vary")) == (TEXT, "Accept-Encoding")
+    assert not answer.header_values("content-encoding")
 
 
-def test_head_and_revalidation(ask: Callable[..., Answer]) -> None:
+def test_head_and_revalidation(ask: Callable[..., RawResponse]) -> None:
     """RFC 9110 9.3.2, 15.4.5: HEAD has the same headers as GET, and a 304 has the client's ETag."""
     answer = ask("text.html", BROWSER, method="HEAD")
-    assert (answer.one("content-encoding"), answer.one("etag")) == ("zstd", 'W/"a-smartgw-zstd"')
-    assert not answer.all("content-length")
+    assert (answer.header("content-encoding"), answer.header("etag")) == ("zstd", 'W/"a-smartgw-zstd"')
+    assert not answer.header_values("content-length")
     for etag in ('W/"a-smartgw-zstd"', '"a"'):
         answer = ask("text.html", BROWSER, f"If-None-Match: {etag}")
-        assert (answer.status, answer.one("etag")) == (304, etag)
+        assert (answer.status, answer.header("etag")) == (304, etag)
 
 
 @pytest.mark.parametrize(
@@ -133,33 +133,33 @@ def test_head_and_revalidation(ask: Callable[..., Answer]) -> None:
     ],
 )
 def test_the_app_gets_its_own_etags_back(
-    ask: Callable[..., Answer], host: Host, method: str, name: str, sent: str, received: str
+    ask: Callable[..., RawResponse], host: Host, method: str, name: str, sent: str, received: str
 ) -> None:
     """15.13: conditional requests work, but never match a cached copy in another encoding."""
     ask("text.html", "gzip", f"{name}: {sent}", method=method)
     assert host.upstream.requests[-1].one(name.lower()) == received
 
 
-def test_http2_gets_the_same(plugged: Plugged, host: Host) -> None:
+def test_http2_gets_the_same(plugged: PluginGateway, host: Host) -> None:
     """3.12: plugins work the same for every HTTP version."""
     with Http2Client(plugged.gateway, host.hostname) as client:
-        answer = client.answer(client.request("/text.html", "GET", ("accept-encoding", "br")))
-        assert (answer.status, answer.one("content-encoding")) == (200, "br")
+        answer = client.read_response(client.request("/text.html", "GET", ("accept-encoding", "br")))
+        assert (answer.status, answer.header("content-encoding")) == (200, "br")
         assert brotli.decompress(bytes(answer.body)) == TEXT
 
 
-def test_the_memory_of_encoders_is_bounded(ask: Callable[..., Answer]) -> None:
+def test_the_memory_of_encoders_is_bounded(ask: Callable[..., RawResponse]) -> None:
     """3.11: clients that do not read their responses cannot exceed the encoder limit."""
     encoders = [new_encoder(b"gzip") for _ in range(MAX_ENCODERS)]
     assert None not in encoders
     assert new_encoder(b"gzip") is None
     encoders.clear()
     assert new_encoder(b"gzip") is not None
-    codings = {ask("text.html", "gzip").one("content-encoding") for _ in range(MAX_ENCODERS + 9)}
+    codings = {ask("text.html", "gzip").header("content-encoding") for _ in range(MAX_ENCODERS + 9)}
     assert codings == {"gzip"}
 
 
-async def test_a_browser_unpacks_it(plugged: Plugged, host: Host, chromium: Chromium) -> None:
+async def test_a_browser_unpacks_it(plugged: PluginGateway, host: Host, chromium: Chromium) -> None:
     """15.13: Chromium decodes the app's exact text, which was compressed only once."""
     url = f"http://{host.app}.{BROWSER_DOMAIN}:{plugged.gateway.port}/text.plain"
     script = f"""
@@ -170,14 +170,14 @@ async def test_a_browser_unpacks_it(plugged: Plugged, host: Host, chromium: Chro
         ])
     """
     async with chromium.page(url) as page:
-        await page.until("document.body?.innerText")
+        await page.wait_for("document.body?.innerText")
         text, coding, size = await page.evaluate(script)
     assert text.encode() == TEXT
     assert coding in UNPACK
     assert size < len(TEXT) / 2
 
 
-def test_curl_unpacks_it(plugged: Plugged, host: Host) -> None:
+def test_curl_unpacks_it(plugged: PluginGateway, host: Host) -> None:
     """15.13: curl decodes the app's exact text."""
     curl = find_binary("curl")
     command = [curl, "--silent", "--compressed", "--write-out", "%{size_download}"]
@@ -189,7 +189,7 @@ def test_curl_unpacks_it(plugged: Plugged, host: Host) -> None:
     assert int(done.stdout.removeprefix(TEXT)) < len(TEXT) / 2
 
 
-def test_a_stream_stays_a_stream(plugged: Plugged) -> None:
+def test_a_stream_stays_a_stream(plugged: PluginGateway) -> None:
     """3.6: each chunk of a compressed response is flushed before the next one arrives."""
 
     def talk(connection: Connection, request: Request) -> None:
@@ -205,10 +205,10 @@ def test_a_stream_stays_a_stream(plugged: Plugged) -> None:
         unpacked = b""
         while b"first" not in unpacked:
             assert client.receive()
-            body = bytes(client.got).partition(b"\r\n\r\n")[2]
+            body = bytes(client.received).partition(b"\r\n\r\n")[2]
             unpacked = _so_far(body)
         client.send(b"x")
-        assert gzip.decompress(client.answer("PUT").body) == b"firstsecond"
+        assert gzip.decompress(client.read_response("PUT").body) == b"firstsecond"
 
 
 def _so_far(chunked: bytes) -> bytes:

@@ -10,22 +10,22 @@ import bcrypt
 import pytest
 
 from tests.support.gateway import Host
-from tests.support.plugin_gateway import Plugged
-from tests.support.raw_http import Answer
+from tests.support.plugin_gateway import PluginGateway
+from tests.support.raw_http import RawResponse
 from tests.support.upstreams import Upstream, answering
 
 
 @pytest.fixture(scope="module")
-def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
-    with Plugged(tmp_path_factory.mktemp("plugged")) as plugged:
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
+    with PluginGateway(tmp_path_factory.mktemp("plugged")) as plugged:
         yield plugged
 
 
-def get(plugged: Plugged, host: Host, path: str = "/", *headers: str) -> Answer:
-    return plugged.gateway.ask(host.hostname, path, "GET", *headers)
+def get(plugged: PluginGateway, host: Host, path: str = "/", *headers: str) -> RawResponse:
+    return plugged.gateway.request(host.hostname, path, "GET", *headers)
 
 
-def received(answer: Answer) -> dict[str, str]:
+def received(answer: RawResponse) -> dict[str, str]:
     """Return the headers that the echo app received, with repeated ones joined."""
     found: dict[str, list[str]] = {}
     for name, value in json.loads(answer.body)["headers"]:
@@ -38,7 +38,7 @@ def route(prefix: str, *plugins: object, **more: object) -> dict[str, Any]:
     return written | ({"plugins": list(plugins)} if plugins else {})
 
 
-def test_placeholders_cannot_inject_anything(plugged: Plugged) -> None:
+def test_placeholders_cannot_inject_anything(plugged: PluginGateway) -> None:
     request = {
         "X-Real-IP": "{client}",
         "X-Url": "{scheme}://{host}{path}{query}",
@@ -57,11 +57,11 @@ def test_placeholders_cannot_inject_anything(plugged: Plugged) -> None:
     assert headers["x-id"] == "a%0D%0AX-Admin:%201"
     assert headers["x-literal"] == '{"a":{"b":"GET"}} {id} $host'
     assert not {"x-user", "x-admin"} & set(headers)
-    assert answer.one("set-cookie") == "last=//evil.example%3BPath=/; Secure"
-    assert answer.one("location") == "/evil.example;Path=/"
+    assert answer.header("set-cookie") == "last=//evil.example%3BPath=/; Secure"
+    assert answer.header("location") == "/evil.example;Path=/"
 
 
-def test_a_path_never_sends_the_browser_to_another_site(plugged: Plugged) -> None:
+def test_a_path_never_sends_the_browser_to_another_site(plugged: PluginGateway) -> None:
     response = {
         "Refresh": "0; URL='{rest}'",
         "Link": "<{rest}>; rel=preload",
@@ -71,20 +71,20 @@ def test_a_path_never_sends_the_browser_to_another_site(plugged: Plugged) -> Non
     plugin = {"headers": {"response": {"set": response}}}
     host = plugged.app({"routes": [route("/u/{id}", plugin)]})
     answer = get(plugged, host, "/u/7//evil.example")
-    assert answer.one("refresh") == "0; URL='/evil.example'"
-    assert answer.one("link") == "</evil.example>; rel=preload"
-    assert answer.one("content-location") == "/evil.example"
-    assert answer.one("location") == "//cdn.example//evil.example"
+    assert answer.header("refresh") == "0; URL='/evil.example'"
+    assert answer.header("link") == "</evil.example>; rel=preload"
+    assert answer.header("content-location") == "/evil.example"
+    assert answer.header("location") == "//cdn.example//evil.example"
 
 
-def test_placeholders_stay_within_the_head_limits(plugged: Plugged) -> None:
+def test_placeholders_stay_within_the_head_limits(plugged: PluginGateway) -> None:
     host = plugged.app([{"headers": {"request": {"set": {"X-Long": "{path}" * 8}}}}])
     assert get(plugged, host).status == 200
     answer = get(plugged, host, "/" + "a" * 4_000)
     assert plugged.reason(answer.body) == "plugin_headers_too_large"
 
 
-def test_defaults_with_placeholders(plugged: Plugged) -> None:
+def test_defaults_with_placeholders(plugged: PluginGateway) -> None:
     defaults = dict.fromkeys(("X-Sent", "X-Removed", "X-Missing"), "p={path}")
     host = plugged.app([{"headers": {"request": {"default": defaults, "remove": ["X-Rem*"]}}}])
     headers = received(get(plugged, host, "/a" + ";" * 200, "X-Sent: 1", "X-Removed: 1"))
@@ -92,13 +92,13 @@ def test_defaults_with_placeholders(plugged: Plugged) -> None:
     assert headers["x-removed"] == headers["x-missing"] == "p=/a" + "%3B" * 200
 
 
-def test_bcrypt_and_the_user_placeholder(plugged: Plugged) -> None:
+def test_bcrypt_and_the_user_placeholder(plugged: PluginGateway) -> None:
     password = b"p" * 80
     hashed = bcrypt.hashpw(password[:72], bcrypt.gensalt(4)).decode().replace("$2b$", "$2y$")
     forward = {"request": {"set": {"X-User": "{user}"}, "remove": ["Authorization"]}}
     host = plugged.app([{"basic_auth": {"users": {"zoë": hashed}}}, {"headers": forward}])
 
-    def login(name: str, password: bytes) -> Answer:
+    def login(name: str, password: bytes) -> RawResponse:
         credentials = b64encode(name.encode() + b":" + password).decode()
         return get(plugged, host, "/", f"Authorization: Basic {credentials}")
 
@@ -108,7 +108,7 @@ def test_bcrypt_and_the_user_placeholder(plugged: Plugged) -> None:
     assert login("nobody", password).status == 401
 
 
-def test_name_patterns(plugged: Plugged) -> None:
+def test_name_patterns(plugged: PluginGateway) -> None:
     reply = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-User-Id: anna\r\nX-Other: 1\r\n\r\n"
     with closing(Upstream(answering(reply))) as service:
         login = {"url": f"http://127.0.0.1:{service.port}/", "copy_headers": ["X-User-*"]}
@@ -119,10 +119,10 @@ def test_name_patterns(plugged: Plugged) -> None:
     assert (headers["x-user-id"], headers["x-debugger"]) == ("anna", "1")
     assert not {"x_user_role", "x-debug-a", "x-other"} & set(headers)
     assert headers["host"].startswith(host.hostname)
-    assert (answer.one("content-type"), bool(answer.one("content-length"))) == ("", True)
+    assert (answer.header("content-type"), bool(answer.header("content-length"))) == ("", True)
 
 
-def test_every_origin_without_credentials(plugged: Plugged) -> None:
+def test_every_origin_without_credentials(plugged: PluginGateway) -> None:
     cors = {"Access-Control-Allow-Origin": "*", "Access-Control-Max-Age": "60"}
     public = {"headers": {"response": {"set": cors}}}
     fixed = route("/fixed", public, {"respond": {"status": 200}})
@@ -132,14 +132,14 @@ def test_every_origin_without_credentials(plugged: Plugged) -> None:
         plugged.put(host.app, "", {"origins": origins})
         for path in ("/fixed", "/public"):
             answer = get(plugged, host, path, f"Origin: {origin}")
-            assert answer.one("access-control-allow-origin") == "*"
-            assert answer.one("access-control-max-age") == "60"
-            assert answer.one("access-control-allow-credentials") == ""
+            assert answer.header("access-control-allow-origin") == "*"
+            assert answer.header("access-control-max-age") == "60"
+            assert answer.header("access-control-allow-credentials") == ""
         answer = get(plugged, host, "/", f"Origin: {origin}")
-        assert answer.one("access-control-allow-origin") == elsewhere
+        assert answer.header("access-control-allow-origin") == elsewhere
 
 
-def test_errors_are_never_cacheable(plugged: Plugged) -> None:
+def test_errors_are_never_cacheable(plugged: PluginGateway) -> None:
     caching = {"Cache-Control": "max-age=99", "CDN-Cache-Control": "max-age=99", "Expires": "x"}
     by_status = {"status": ["2xx", 404], "set": {"X-Listed": "1"}}
     plugins = [{"headers": {"response": {"set": caching}}}, {"headers": {"response": by_status}}]
@@ -151,10 +151,10 @@ def test_errors_are_never_cacheable(plugged: Plugged) -> None:
         ("/no-route", (404, "no-store", "", "", "1")),
     ):
         answer = get(plugged, host, path)
-        assert (answer.status, *map(answer.one, map(str.lower, (*caching, "X-Listed")))) == expected
+        assert (answer.status, *map(answer.header, map(str.lower, (*caching, "X-Listed")))) == expected
 
 
-def test_strip_path_sends_the_prefix(plugged: Plugged) -> None:
+def test_strip_path_sends_the_prefix(plugged: PluginGateway) -> None:
     def changing(**request: object) -> object:
         return {"headers": {"request": request}}
 
@@ -172,7 +172,7 @@ def test_strip_path_sends_the_prefix(plugged: Plugged) -> None:
     assert get(plugged, host, "/a/" + "7" * 3_000).status == 431
 
 
-def test_the_prefix_never_names_another_site(plugged: Plugged) -> None:
+def test_the_prefix_never_names_another_site(plugged: PluginGateway) -> None:
     host = plugged.app({"routes": [route("/{a}/{b}", name="any", strip_path=True)]})
     for path in ("//evil.example/x", "/\\evil.example/x/y"):
         answer = get(plugged, host, path)
@@ -180,7 +180,7 @@ def test_the_prefix_never_names_another_site(plugged: Plugged) -> None:
             assert not received(answer)["x-forwarded-prefix"].startswith(("//", "/\\"))
 
 
-def test_matching_on_the_client_address(plugged: Plugged) -> None:
+def test_matching_on_the_client_address(plugged: PluginGateway) -> None:
     def answering_to(name: str, network: str) -> object:
         plugins = [{"respond": {"status": 200, "body": name}}]
         return {"name": name, "match": [{"clients": [network]}], "plugins": plugins}
@@ -190,7 +190,7 @@ def test_matching_on_the_client_address(plugged: Plugged) -> None:
     assert get(plugged, host, "/", "X-Forwarded-For: 10.0.0.1").body == b"local"
 
 
-def test_a_redirect_can_keep_the_port(plugged: Plugged) -> None:
+def test_a_redirect_can_keep_the_port(plugged: PluginGateway) -> None:
     host = plugged.app([{"redirect": {"to": "{scheme}://{authority}/new{path}{query}"}}])
-    answer = plugged.gateway.ask(f"{host.hostname}:8080", "/x?y")
-    assert answer.one("location") == f"http://{host.hostname}:8080/new/x?y"
+    answer = plugged.gateway.request(f"{host.hostname}:8080", "/x?y")
+    assert answer.header("location") == f"http://{host.hostname}:8080/new/x?y"

@@ -15,8 +15,8 @@ import pytest
 
 from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.gateway import Host, wait_until
-from tests.support.plugin_gateway import Plugged
-from tests.support.raw_http import Answer
+from tests.support.plugin_gateway import PluginGateway
+from tests.support.raw_http import RawResponse
 from tests.support.servers import PATIENCE, Valkey
 from tests.support.upstreams import (
     HANDSHAKE,
@@ -32,18 +32,18 @@ HELD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Own: 1\r\nVary: Accept\r\n\r\
 
 
 @pytest.fixture(scope="module")
-def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
     """A gateway whose apps have plugins."""
-    with Plugged(tmp_path_factory.mktemp("plugged")) as plugged:
+    with PluginGateway(tmp_path_factory.mktemp("plugged")) as plugged:
         yield plugged
 
 
-def ask(plugged: Plugged, host: Host, path: str = "/", *fields: str, **more: Any) -> Answer:
+def ask(plugged: PluginGateway, host: Host, path: str = "/", *fields: str, **more: Any) -> RawResponse:
     """Send a request to the host's app."""
-    return plugged.gateway.ask(host.hostname, path, more.pop("method", "GET"), *fields, **more)
+    return plugged.gateway.request(host.hostname, path, more.pop("method", "GET"), *fields, **more)
 
 
-def got(answer: Answer) -> dict[str, list[str]]:
+def got(answer: RawResponse) -> dict[str, list[str]]:
     """Return the headers that the app received, keyed by lowercase name."""
     found: dict[str, list[str]] = {}
     for name, value in json.loads(answer.body)["headers"]:
@@ -51,7 +51,7 @@ def got(answer: Answer) -> dict[str, list[str]]:
     return found
 
 
-def test_headers(plugged: Plugged) -> None:
+def test_headers(plugged: PluginGateway) -> None:
     """15.13: headers are set, added, defaulted and removed, however the client spells them."""
     request = {
         "set": {"X-User": "gateway"},
@@ -69,7 +69,7 @@ def test_headers(plugged: Plugged) -> None:
     assert not {"x_user", "x.secret"} & set(fields)
 
 
-def test_a_field_is_on_every_response(plugged: Plugged) -> None:
+def test_a_field_is_on_every_response(plugged: PluginGateway) -> None:
     """15.13: responses go through the plugins in reverse order, including errors and plugin
     responses.
     """
@@ -81,14 +81,14 @@ def test_a_field_is_on_every_response(plugged: Plugged) -> None:
     host = plugged.app({"routes": routes, "plugins": [secure]}, answering(HELD))
     for path, status in (("/", 200), ("/closed", 503), ("/nothing", 404)):
         answer = ask(plugged, host, path)
-        assert (answer.status, answer.one("x-frame-options")) == (status, "DENY")
-        assert answer.one("x-own") == ""
-        assert answer.one("x-request-id")
+        assert (answer.status, answer.header("x-frame-options")) == (status, "DENY")
+        assert answer.header("x-own") == ""
+        assert answer.header("x-request-id")
     plugged.put(host.app, "", {"state": "suspended"})
-    assert ask(plugged, host).one("x-frame-options") == "DENY"
+    assert ask(plugged, host).header("x-frame-options") == "DENY"
 
 
-def test_answers_of_plugins(plugged: Plugged) -> None:
+def test_answers_of_plugins(plugged: PluginGateway) -> None:
     """15.13: the first plugin that responds wins, and the request never reaches the app."""
     local = {"respond": {"status": 418, "body": "<h1>Closed", "retry_after": 60}}
     others = {"respond": {"except": ["127.0.0.0/8"]}}
@@ -104,16 +104,16 @@ def test_answers_of_plugins(plugged: Plugged) -> None:
     ]
     host = plugged.app({"routes": routes})
     answer = ask(plugged, host, "/tea")
-    assert (answer.status, answer.body, answer.one("retry-after")) == (418, b"<h1>Closed", "60")
-    assert answer.one("content-type") == "text/html; charset=utf-8"
+    assert (answer.status, answer.body, answer.header("retry-after")) == (418, b"<h1>Closed", "60")
+    assert answer.header("content-type") == "text/html; charset=utf-8"
     answer = ask(plugged, host, "/old/x?y=1")
-    assert (answer.status, answer.one("location")) == (308, "/new/x?y=1")
+    assert (answer.status, answer.header("location")) == (308, "/new/x?y=1")
     answer = ask(plugged, host, "/far")
     assert (answer.status, plugged.reason(answer.body)) == (403, "ip_denied")
     assert host.upstream.requests == []
 
 
-def test_where_clients_are_sent(plugged: Plugged) -> None:
+def test_where_clients_are_sent(plugged: PluginGateway) -> None:
     """15.13: a client's path cannot redirect to another site or add a query parameter."""
     rows = {
         "{rest}": [("//evil.example", "/evil.example"), ("/\\evil.example", "/evil.example")],
@@ -135,12 +135,12 @@ def test_where_clients_are_sent(plugged: Plugged) -> None:
     host = plugged.app({"routes": routes, "literal_paths": True})
     for number, cases in enumerate(rows.values()):
         for rest, location in cases:
-            found = ask(plugged, host, f"/{number}/7%26{rest}").one("location")
+            found = ask(plugged, host, f"/{number}/7%26{rest}").header("location")
             wanted = location.replace("HOST", host.hostname).replace("/0/", f"/{number}/")
             assert found == wanted
 
 
-def test_a_large_body_is_refused(plugged: Plugged) -> None:
+def test_a_large_body_is_refused(plugged: PluginGateway) -> None:
     """15.13: the body is rejected up front by its Content-Length, or as soon as it exceeds the
     limit.
     """
@@ -152,10 +152,10 @@ def test_a_large_body_is_refused(plugged: Plugged) -> None:
         head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
         client.send(head.encode(), b"258\r\n" + b"x" * 600 + b"\r\n")
         client.send(b"258\r\n" + b"x" * 600 + b"\r\n")
-        assert client.answer("PUT").status == 413
+        assert client.read_response("PUT").status == 413
 
 
-def test_timeout_and_error_page(plugged: Plugged) -> None:
+def test_timeout_and_error_page(plugged: PluginGateway) -> None:
     """15.13: a route can have its own timeout and a custom error page."""
 
     def silent(connection: Connection, request: Request) -> None:
@@ -165,26 +165,26 @@ def test_timeout_and_error_page(plugged: Plugged) -> None:
     host = plugged.app([page, {"timeout": {"seconds": 1}}], each(silent))
     answer = ask(plugged, host)
     assert (answer.status, answer.body) == (504, b"<h1>Come back later")
-    assert answer.one("content-type") == "text/html; charset=utf-8"
+    assert answer.header("content-type") == "text/html; charset=utf-8"
 
 
-def test_a_password(plugged: Plugged) -> None:
+def test_a_password(plugged: PluginGateway) -> None:
     """15.13: without the correct name and password, the response is a 401 with a realm."""
     hashed = hash_password("sésame".encode(), os.urandom(16))
     host = plugged.app([{"basic_auth": {"users": {"anna": hashed}, "realm": "staging"}}])
 
-    def with_password(text: str) -> Answer:
+    def with_password(text: str) -> RawResponse:
         return ask(plugged, host, "/", f"Authorization: Basic {b64encode(text.encode()).decode()}")
 
     answer = ask(plugged, host)
     assert (answer.status, plugged.reason(answer.body)) == (401, "password_required")
-    assert answer.one("www-authenticate") == 'Basic realm="staging", charset="UTF-8"'
+    assert answer.header("www-authenticate") == 'Basic realm="staging", charset="UTF-8"'
     assert [with_password(text).status for text in ("anna:sesame", "eve:sésame", "")] == [401] * 3
     assert [with_password("anna:sésame").status for _ in range(2)] == [200, 200]
     assert len(host.upstream.requests) == 2
 
 
-def test_a_limit(plugged: Plugged) -> None:
+def test_a_limit(plugged: PluginGateway) -> None:
     """15.13: the limit is per caller, and routes that use the same plugin entry share it."""
     limit = {"rate_limit": {"requests": 3, "window": 3_600}}
     routes = [
@@ -197,12 +197,12 @@ def test_a_limit(plugged: Plugged) -> None:
     ]
     answer = ask(plugged, host, "/a")
     assert plugged.reason(answer.body) == "rate_limited"
-    assert answer.one("ratelimit-policy") == '"route";q=3;w=3600'
-    assert int(answer.one("retry-after")) > 3_500
+    assert answer.header("ratelimit-policy") == '"route";q=3;w=3600'
+    assert int(answer.header("retry-after")) > 3_500
     assert ask(plugged, host, "/free").status == 200
 
 
-def test_limits_with_many_windows(plugged: Plugged) -> None:
+def test_limits_with_many_windows(plugged: PluginGateway) -> None:
     """15.13: each limit is counted separately, regardless of how many window sizes there are."""
     routes = [
         {
@@ -223,10 +223,10 @@ def test_a_limit_of_the_whole_cluster(tmp_path: Path) -> None:
     """
     with Valkey() as valkey:
         store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
-        with Plugged(tmp_path, {"redis": store, "processes": {"workers": 2}}) as two:
+        with PluginGateway(tmp_path, {"redis": store, "processes": {"workers": 2}}) as two:
             host = two.app([{"rate_limit": {"requests": 5, "window": 3_600}}])
-            wait_until(lambda: two.gateway.ask(host.hostname, "/", "OPTIONS").status == 200)
-            statuses = [two.gateway.ask(host.hostname).status for _ in range(20)]
+            wait_until(lambda: two.gateway.request(host.hostname, "/", "OPTIONS").status == 200)
+            statuses = [two.gateway.request(host.hostname).status for _ in range(20)]
             passed = len(host.upstream.requests)
     assert (passed, statuses[-1]) == (5, 429)
 
@@ -255,7 +255,7 @@ def service() -> Iterator[Upstream]:
     service.close()
 
 
-def test_a_login_service_decides(plugged: Plugged, service: Upstream) -> None:
+def test_a_login_service_decides(plugged: PluginGateway, service: Upstream) -> None:
     """15.13: a 2xx admits the request with the configured headers. Other responses go to the
     client.
     """
@@ -263,15 +263,15 @@ def test_a_login_service_decides(plugged: Plugged, service: Upstream) -> None:
     host = plugged.app([{"forward_auth": auth}])
     answer = ask(plugged, host, "/page?x=1")
     back = f"https://login.test/?rd=http://{host.hostname}/page?x=1"
-    assert (answer.status, answer.one("location"), answer.body) == (302, back, b"Found")
-    assert answer.one("x-ratelimit-limit") != "7"
+    assert (answer.status, answer.header("location"), answer.body) == (302, back, b"Found")
+    assert answer.header("x-ratelimit-limit") != "7"
     sent = ("Cookie: session=1", "Remote_User: eve", "Remote-User: eve")
     answer = ask(plugged, host, "/up", *sent, method="POST", body=b"x" * 100_000)
     assert json.loads(answer.body)["body"] == 100_000
     fields = got(answer)
     assert fields["remote-user"] == ["anna"]
     assert not {"remote_user", "x-other"} & set(fields)
-    assert answer.one("set-cookie") == "session=2; Path=/"
+    assert answer.header("set-cookie") == "session=2; Path=/"
     asked = service.requests[-1]
     assert (asked.method, asked.raw_target) == ("GET", b"/verify?a=b")
     assert asked.one("x-forwarded-method") == "POST"
@@ -280,7 +280,7 @@ def test_a_login_service_decides(plugged: Plugged, service: Upstream) -> None:
 
 
 @pytest.mark.parametrize("path", ["/open/../admin", "/open/%2e%2E/a", "/a%5c..%5cb", "/..;a/b"])
-def test_a_service_judges_no_ambiguous_path(plugged: Plugged, service: Upstream, path: str) -> None:
+def test_a_service_judges_no_ambiguous_path(plugged: PluginGateway, service: Upstream, path: str) -> None:
     """15.7: the service might allow everything under /open while the app resolves a
     different path.
     """
@@ -292,7 +292,7 @@ def test_a_service_judges_no_ambiguous_path(plugged: Plugged, service: Upstream,
     assert len(service.requests) == before + 1
 
 
-def test_a_service_is_told_of_no_other_request(plugged: Plugged, service: Upstream) -> None:
+def test_a_service_is_told_of_no_other_request(plugged: PluginGateway, service: Upstream) -> None:
     """15.13: Authelia prefers these headers to the gateway's, and trusted proxies relay them from
     clients.
     """
@@ -303,7 +303,7 @@ def test_a_service_is_told_of_no_other_request(plugged: Plugged, service: Upstre
     assert not any(map(service.requests[-1].all, fields))
 
 
-def test_a_websocket_behind_a_login(plugged: Plugged, service: Upstream) -> None:
+def test_a_websocket_behind_a_login(plugged: PluginGateway, service: Upstream) -> None:
     """15.13: only authenticated clients can open a WebSocket."""
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host = plugged.app([auth], each(accept))
@@ -311,11 +311,11 @@ def test_a_websocket_behind_a_login(plugged: Plugged, service: Upstream) -> None
     for cookie, status in ((b"", 302), (b"Cookie: session=1\r\n", 101)):
         with plugged.gateway.downstream() as client:
             client.send(handshake[:-2], cookie, b"\r\n")
-            assert client.answer().status == status
+            assert client.read_response().status == status
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1", "http://192.0.2.1", "http://127.0.0.1:{}"])
-def test_without_its_login_service_an_app_is_closed(plugged: Plugged, url: str) -> None:
+def test_without_its_login_service_an_app_is_closed(plugged: PluginGateway, url: str) -> None:
     """15.13: an unreachable service results in a 503, as does a forbidden address such as the
     gateway's.
     """
@@ -330,7 +330,7 @@ def test_without_its_login_service_an_app_is_closed(plugged: Plugged, url: str) 
 
 
 @pytest.mark.parametrize("answer", ["101 Switching", "600 Odd", "200 OK\r\nRemote-User: a\x01"])
-def test_what_a_login_service_must_not_answer(plugged: Plugged, answer: str) -> None:
+def test_what_a_login_service_must_not_answer(plugged: PluginGateway, answer: str) -> None:
     """15.13: a non-final or invalid status and control characters in headers are rejected."""
     told = f"HTTP/1.1 {answer}\r\nContent-Length: 0\r\n\r\n".encode()
     service = Upstream(each(lambda connection, _: connection.send(told)))
@@ -341,7 +341,7 @@ def test_what_a_login_service_must_not_answer(plugged: Plugged, answer: str) -> 
     assert (refused.status, plugged.reason(refused.body)) == (503, "auth_unavailable")
 
 
-def test_operators_see_why_a_login_service_fails(plugged: Plugged) -> None:
+def test_operators_see_why_a_login_service_fails(plugged: PluginGateway) -> None:
     """17.8, 17.10: `explain` and `status` show the cause."""
     host = plugged.app([{"forward_auth": {"url": "http://127.0.0.1:1"}}])
 
@@ -353,7 +353,7 @@ def test_operators_see_why_a_login_service_fails(plugged: Plugged) -> None:
     wait_until(lambda: reported("/api/v3/problems"))
 
 
-def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: Plugged) -> None:
+def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: PluginGateway) -> None:
     """15.13: the limit is `limits.header_line_bytes`, and the error names it."""
 
     def grant(connection: Connection, request: Request) -> None:
@@ -369,7 +369,7 @@ def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: Plugged) -
     assert "limits.header_line_bytes" in json.loads(answers[1].body)["error"]["detail"]
 
 
-def test_proxy_credentials_are_between_client_and_login_service(plugged: Plugged) -> None:
+def test_proxy_credentials_are_between_client_and_login_service(plugged: PluginGateway) -> None:
     """15.13: the service receives Proxy-Authorization and may request it. The app never sees it."""
 
     def check(connection: Connection, request: Request) -> None:
@@ -383,13 +383,13 @@ def test_proxy_credentials_are_between_client_and_login_service(plugged: Plugged
     refused = ask(plugged, host)
     passed = ask(plugged, host, "/", "Proxy-Authorization: Basic YTpi", "Authorization: Bearer b")
     service.close()
-    assert (refused.status, refused.one("proxy-authenticate")) == (407, "Basic realm=a")
-    assert passed.one("proxy-authentication-info") == "nextnonce=2"
+    assert (refused.status, refused.header("proxy-authenticate")) == (407, "Basic realm=a")
+    assert passed.header("proxy-authentication-info") == "nextnonce=2"
     assert got(passed)["authorization"] == ["Bearer b"]
     assert "proxy-authorization" not in got(passed)
 
 
-def test_the_log_has_what_the_client_sent(plugged: Plugged) -> None:
+def test_the_log_has_what_the_client_sent(plugged: PluginGateway) -> None:
     """11.3: a plugin changes the request that the app receives, but not the logged request."""
     changes = [
         {"rewrite": {"to": "/inner{path}"}},
@@ -410,7 +410,7 @@ def logged(log: Path, request_id: str) -> dict[str, Any]:
     return next(line for line in lines if line["request_id"] == request_id)
 
 
-def test_a_variable_leads_out_of_no_folder(plugged: Plugged) -> None:
+def test_a_variable_leads_out_of_no_folder(plugged: PluginGateway) -> None:
     """15.7: `v..;` is not a dot segment, but lenient hosts treat the part that a rewrite captures
     as one.
     """
@@ -421,7 +421,7 @@ def test_a_variable_leads_out_of_no_folder(plugged: Plugged) -> None:
     assert [ask(plugged, host, path).status for path in paths] == [400, 400, 400, 400, 200]
 
 
-def test_many_login_services_end_no_question(plugged: Plugged) -> None:
+def test_many_login_services_end_no_question(plugged: PluginGateway) -> None:
     """15.13: an app with more auth services than the gateway caches does not break other apps'
     checks.
     """
@@ -446,11 +446,11 @@ def test_many_login_services_end_no_question(plugged: Plugged) -> None:
         wait_until(lambda: service.requests)
         assert {ask(plugged, greedy, f"/{number}").status for number in range(70)} == {503}
         may_answer.set()
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
     service.close()
 
 
-def test_one_password_in_many_requests_at_once(plugged: Plugged) -> None:
+def test_one_password_in_many_requests_at_once(plugged: PluginGateway) -> None:
     """15.13: a browser requests all of a page's assets before the first password check has
     finished.
     """
@@ -460,4 +460,4 @@ def test_one_password_in_many_requests_at_once(plugged: Plugged) -> None:
         clients = [stack.enter_context(plugged.gateway.downstream()) for _ in range(20)]
         for client in clients:
             client.send(head.encode())
-        assert {client.answer().status for client in clients} == {200}
+        assert {client.read_response().status for client in clients} == {200}

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from smartgw.proxy.plugins.python.circuit import FAILURES, SECONDS, Circuit
+from smartgw.proxy.plugins.python.circuit import MAX_FAILURES, CIRCUIT_SECONDS, Circuit
 from tests.support.gateway import wait_until
 from tests.support.paths import REPO
-from tests.support.plugin_gateway import BAD, Plugged
+from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection, Request, each
 
@@ -21,20 +21,20 @@ TEMPLATE = REPO / "infra/plugins/template.py"
 
 
 @pytest.fixture(scope="module")
-def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
     """A gateway with a generous plugin timeout and one connection per host."""
     settings = {"upstream": {"max_connections_per_host": 1}}
-    with Plugged(tmp_path_factory.mktemp("python"), settings) as plugged:
+    with PluginGateway(tmp_path_factory.mktemp("python"), settings) as plugged:
         yield plugged
 
 
 @pytest.fixture(scope="module")
-def strict(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
+def strict(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
     """A gateway with a short plugin timeout and the misbehaving plugins installed."""
-    with Plugged(tmp_path_factory.mktemp("bad"), timeout=0.2) as strict:
-        for name, text in BAD.items():
+    with PluginGateway(tmp_path_factory.mktemp("bad"), timeout=0.2) as strict:
+        for name, text in FAILING_PLUGINS.items():
             if text:
-                (strict.files / f"{name}.py").write_text(text)
+                (strict.plugin_dir / f"{name}.py").write_text(text)
         yield strict
 
 
@@ -43,65 +43,65 @@ def python(name: str, **more: Any) -> dict[str, Any]:
     return {"python": {"file": f"{name}.py", **more}}
 
 
-def test_the_template(plugged: Plugged) -> None:
+def test_the_template(plugged: PluginGateway) -> None:
     """15.14: a plugin can modify or answer a request, and also sees responses and errors."""
-    (plugged.files / "template.py").write_bytes(TEMPLATE.read_bytes())
+    (plugged.plugin_dir / "template.py").write_bytes(TEMPLATE.read_bytes())
     host = plugged.app([python("template", settings={"key": "k"}), {"compress": {}}])
-    answer = plugged.gateway.ask(host.hostname, "/item/7?a", "GET")
+    answer = plugged.gateway.request(host.hostname, "/item/7?a", "GET")
     assert (answer.status, answer.body) == (403, b"The key is missing.\n")
-    answer = plugged.gateway.ask(host.hostname, "/item/7?a", "POST", "X-Key: k", body=b"x" * 90_000)
+    answer = plugged.gateway.request(host.hostname, "/item/7?a", "POST", "X-Key: k", body=b"x" * 90_000)
     told = json.loads(answer.body)
     fields = {name.lower(): value for name, value in told["headers"]}
     assert told["body"] == 90_000
     assert fields["x-client"] == "127.0.0.1"
     assert "x-key" not in fields
-    assert answer.one("x-served") == "POST 200"
+    assert answer.header("x-served") == "POST 200"
     host.upstream.kill()
-    answer = plugged.gateway.ask(host.hostname, "/item/7", "POST", "X-Key: k")
+    answer = plugged.gateway.request(host.hostname, "/item/7", "POST", "X-Key: k")
     assert answer.status == 502
     assert answer.body == b"Sorry, this did not work: upstream_refused\n"
 
 
-def test_what_a_plugin_knows(plugged: Plugged) -> None:
+def test_what_a_plugin_knows(plugged: PluginGateway) -> None:
     """15.14: a plugin sees the route and its variables, and can change the request target."""
-    (plugged.files / "tell.py").write_text(
+    (plugged.plugin_dir / "tell.py").write_text(
         "def before_request(request):\n"
         " name = f'/{request.scheme}/{request.route}/{request.variables[\"id\"]}'\n"
         " request.target = name + request.target"
     )
     match = [{"path": "/item/{id}"}]
     host = plugged.app({"routes": [{"name": "r", "match": match, "plugins": [python("tell")]}]})
-    plugged.gateway.ask(host.hostname, "/item/7?a")
+    plugged.gateway.request(host.hostname, "/item/7?a")
     assert host.upstream.requests[-1].raw_target == b"/http/r/7/item/7?a"
 
 
-def test_a_changed_file_applies(plugged: Plugged) -> None:
+def test_a_changed_file_applies(plugged: PluginGateway) -> None:
     """15.14: the change takes effect without a restart."""
-    file = plugged.files / "news.py"
+    file = plugged.plugin_dir / "news.py"
     file.write_text("def before_request(request): return request.answer(201)")
     host = plugged.app([python("news")])
-    assert plugged.gateway.ask(host.hostname).status == 201
+    assert plugged.gateway.request(host.hostname).status == 201
     file.write_text("def before_request(request): return request.answer(202)")
-    wait_until(lambda: plugged.gateway.ask(host.hostname).status == 202)
+    wait_until(lambda: plugged.gateway.request(host.hostname).status == 202)
 
 
-@pytest.mark.parametrize("name", BAD)
+@pytest.mark.parametrize("name", FAILING_PLUGINS)
 @pytest.mark.expected_traceback(r"plugins/interpreter\.py")
-def test_nobody_gets_past_a_bad_plugin(strict: Plugged, name: str) -> None:
+def test_nobody_gets_past_a_bad_plugin(strict: PluginGateway, name: str) -> None:
     """15.14: a plugin that times out, crashes, raises or is missing results in a 503, and the app
     gets no request.
     """
-    host = strict.bad_app(name)
+    host = strict.app_with_failing_plugin(name)
     for _ in range(2):
-        answer = strict.gateway.ask(host.hostname)
+        answer = strict.gateway.request(host.hostname)
         assert (answer.status, strict.reason(answer.body)) == (503, "plugin_failed")
     assert host.upstream.requests == []
-    passing = strict.bad_app(name, on_failure="pass")
-    assert strict.gateway.ask(passing.hostname).status == 200
+    passing = strict.app_with_failing_plugin(name, on_failure="pass")
+    assert strict.gateway.request(passing.hostname).status == 200
 
 
 @pytest.mark.expected_traceback("PermissionError")
-def test_a_response_waits_for_its_plugin(plugged: Plugged) -> None:
+def test_a_response_waits_for_its_plugin(plugged: PluginGateway) -> None:
     """15.14: a long response arrives intact, and no response is delivered if the plugin fails."""
     text = bytes(range(256)) * 4_000
 
@@ -109,20 +109,20 @@ def test_a_response_waits_for_its_plugin(plugged: Plugged) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-End\r\n\r\n")
         connection.send(b"%x\r\n%b\r\n0\r\nX-End: 1\r\n\r\n" % (len(text), text))
 
-    (plugged.files / "late.py").write_text(
+    (plugged.plugin_dir / "late.py").write_text(
         "import time\ndef response(request, response):\n"
         " time.sleep(0.02)\n response.headers['x-late'] = '1'\n"
         " if request.path == '/secret': raise PermissionError"
     )
     host = plugged.app([python("late")], each(long))
-    answer = plugged.gateway.ask(host.hostname, "/", "GET", "TE: trailers")
+    answer = plugged.gateway.request(host.hostname, "/", "GET", "TE: trailers")
     assert (answer.status, answer.body, answer.trailers) == (200, text, [(b"X-End", b"1")])
-    assert answer.one("x-late") == "1"
-    answer = plugged.gateway.ask(host.hostname, "/secret")
+    assert answer.header("x-late") == "1"
+    answer = plugged.gateway.request(host.hostname, "/secret")
     assert (answer.status, plugged.reason(answer.body)) == (503, "plugin_failed")
 
 
-def test_clients_that_have_left_take_no_place(plugged: Plugged) -> None:
+def test_clients_that_have_left_take_no_place(plugged: PluginGateway) -> None:
     """15.14: up to 100 requests may wait for a plugin, not counting disconnected clients."""
     busy = Waiting(plugged, "busy", "before_request")
     host = plugged.app([python("busy")])
@@ -138,39 +138,39 @@ def test_clients_that_have_left_take_no_place(plugged: Plugged) -> None:
     for client in clients[100:]:
         client.send(request)
     wait_until(lambda: in_flight(plugged) >= 10)
-    busy.go_on()
-    assert {client.answer().status for client in clients[100:]} == {200}
+    busy.run_step()
+    assert {client.read_response().status for client in clients[100:]} == {200}
     for client in clients[100:]:
         client.close()
 
 
-def in_flight(plugged: Plugged) -> int:
+def in_flight(plugged: PluginGateway) -> int:
     """Return the number of in-flight requests."""
     text = plugged.gateway.internal("/metrics")[1].decode()
     return int(next(re.finditer(r"^smartgw_requests_in_flight\S* (\d+)", text, re.MULTILINE))[1])
 
 
-def test_an_answer_without_a_body(plugged: Plugged) -> None:
+def test_an_answer_without_a_body(plugged: PluginGateway) -> None:
     """15.14: a 204 is sent without a body, which a client would read as the next response (RFC 9112
     6.3).
     """
-    (plugged.files / "none.py").write_text(
+    (plugged.plugin_dir / "none.py").write_text(
         "def before_request(request): return request.answer(204, 'HTTP/1.1 299 Other\\r\\n\\r\\n')"
     )
     host = plugged.app([python("none")])
     with plugged.gateway.downstream() as client:
         for _ in range(2):
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            assert client.answer().status == 204
+            assert client.read_response().status == 204
 
 
 class Waiting:
     """A plugin whose hook blocks until it is released."""
 
-    def __init__(self, plugged: Plugged, name: str, function: str) -> None:
-        self._begun = plugged.files / f"{name}.begun"
-        self._free = plugged.files / f"{name}.free"
-        (plugged.files / f"{name}.py").write_text(
+    def __init__(self, plugged: PluginGateway, name: str, function: str) -> None:
+        self._begun = plugged.plugin_dir / f"{name}.begun"
+        self._free = plugged.plugin_dir / f"{name}.free"
+        (plugged.plugin_dir / f"{name}.py").write_text(
             f"import os, time\ndef {function}(*_):\n open({str(self._begun)!r}, 'w').close()\n"
             f" while not os.path.exists({str(self._free)!r}): time.sleep(0.005)"
         )
@@ -179,12 +179,12 @@ class Waiting:
         """Wait until the hook is called."""
         wait_until(self._begun.exists)
 
-    def go_on(self) -> None:
+    def run_step(self) -> None:
         """Let the current call and all later calls return."""
         self._free.touch()
 
 
-def test_a_refused_request_does_not_go_on(plugged: Plugged) -> None:
+def test_a_refused_request_does_not_go_on(plugged: PluginGateway) -> None:
     """15.14: a request stays rejected even if one plugin admits it while another handles
     the error.
     """
@@ -196,16 +196,16 @@ def test_a_refused_request_does_not_go_on(plugged: Plugged) -> None:
         first.wait()
         client.send(b"5\r\nworld\r\n0\r\n\r\n")
         last.wait()
-        first.go_on()
+        first.run_step()
         assert (
-            plugged.gateway.ask(host.hostname).status == 200
+            plugged.gateway.request(host.hostname).status == 200
         )  # queued behind the first request at the same plugin
-        last.go_on()
-        assert client.answer("PUT").status == 413
+        last.run_step()
+        assert client.read_response("PUT").status == 413
     assert [request.method for request in host.upstream.requests] == ["GET"]
 
 
-def test_a_late_request_gets_no_connection(plugged: Plugged) -> None:
+def test_a_late_request_gets_no_connection(plugged: PluginGateway) -> None:
     """5.5: a queued write that got a 503 is not sent while a plugin is handling that error."""
     free = threading.Event()
 
@@ -223,45 +223,45 @@ def test_a_late_request_gets_no_connection(plugged: Plugged) -> None:
         client.send(f"POST /late HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         error.wait()
         free.set()
-        assert holder.answer().status == 200
-        assert plugged.gateway.ask(host.hostname).status == 200
-        error.go_on()
-        answer = client.answer("POST")
-    assert (answer.status, answer.one("x-smartgw-request-sent")) == (503, "none")
+        assert holder.read_response().status == 200
+        assert plugged.gateway.request(host.hostname).status == 200
+        error.run_step()
+        answer = client.read_response("POST")
+    assert (answer.status, answer.header("x-smartgw-request-sent")) == (503, "none")
     assert [request.method for request in host.upstream.requests] == ["GET", "GET"]
 
 
-def test_many_requests_at_once(plugged: Plugged) -> None:
+def test_many_requests_at_once(plugged: PluginGateway) -> None:
     """15.14: each concurrent request gets its own result."""
-    (plugged.files / "echo.py").write_text(
+    (plugged.plugin_dir / "echo.py").write_text(
         "def before_request(request): return request.answer(200, request.target)"
     )
     host = plugged.app([python("echo")])
-    plugged.gateway.ask(host.hostname)
+    plugged.gateway.request(host.hostname)
     clients = [plugged.gateway.downstream() for _ in range(50)]
     for number, client in enumerate(clients):
         client.send(f"GET /{number} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
     for number, client in enumerate(clients):
-        assert client.answer().body == f"/{number}".encode()
+        assert client.read_response().body == f"/{number}".encode()
         client.close()
 
 
 def test_the_circuit() -> None:
     """15.14: after five failures in 10 s, the plugin is not called for 10 s."""
     circuit = Circuit()
-    assert [circuit.failed(11.0 * n) for n in range(FAILURES + 2)] == [False] * (FAILURES + 2)
-    assert [circuit.failed(99.0 + n) for n in range(FAILURES)] == [False] * 4 + [True]
-    assert circuit.is_open(103.0 + SECONDS - 0.1)
-    assert not circuit.is_open(103.0 + SECONDS)
+    assert [circuit.record_failure(11.0 * n) for n in range(MAX_FAILURES + 2)] == [False] * (MAX_FAILURES + 2)
+    assert [circuit.record_failure(99.0 + n) for n in range(MAX_FAILURES)] == [False] * 4 + [True]
+    assert circuit.is_open(103.0 + CIRCUIT_SECONDS - 0.1)
+    assert not circuit.is_open(103.0 + CIRCUIT_SECONDS)
 
 
 @pytest.mark.expected_traceback("KeyError: 'a'")
-def test_errors_at_one_app_close_no_other(plugged: Plugged) -> None:
+def test_errors_at_one_app_close_no_other(plugged: PluginGateway) -> None:
     """15.14: both apps use the same plugin file, but the settings of one app make it raise."""
-    (plugged.files / "shared.py").write_text("def before_request(request): request.settings['a']")
+    (plugged.plugin_dir / "shared.py").write_text("def before_request(request): request.settings['a']")
     bad, good = (
         plugged.app([{"python": {"file": "shared.py", "settings": settings}}])
         for settings in ({}, {"a": 1})
     )
-    assert {plugged.gateway.ask(bad.hostname).status for _ in range(FAILURES + 1)} == {503}
-    assert plugged.gateway.ask(good.hostname).status == 200
+    assert {plugged.gateway.request(bad.hostname).status for _ in range(MAX_FAILURES + 1)} == {503}
+    assert plugged.gateway.request(good.hostname).status == 200

@@ -13,10 +13,10 @@ import pytest
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.control.workers.embedded_valkey import CounterStore
-from tests.support.concurrent_requests import at_once
+from tests.support.concurrent_requests import send_concurrently
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import children, metric, status
-from tests.support.rate_limits import numbers
+from tests.support.rate_limits import rate_limit_values
 from tests.support.reported_errors import told as faults_told
 from tests.support.servers import alive
 
@@ -48,7 +48,7 @@ def test_two_workers_count_together(pair: tuple[Cluster, Gateway]) -> None:
     """6.6: a gateway of several workers starts a store by itself; the limit is that of all."""
     cluster, gateway = pair
     host = cluster.host()
-    found = at_once([gateway], host, "X-Forwarded-For: 192.0.2.1", 24, 5)
+    found = send_concurrently([gateway], host, "X-Forwarded-For: 192.0.2.1", 24, 5)
     assert found.count(200) == 100
     assert found.count(429) == 20
     store = status(gateway)["redis"]
@@ -64,8 +64,8 @@ def test_a_store_that_dies_is_started_again(pair: tuple[Cluster, Gateway]) -> No
     os.kill(before, signal.SIGKILL)
     wait_until(lambda: status(gateway)["redis"]["pid"] not in (None, before))
     wait_until(lambda: metric(gateway, "smartgw_redis_up") == 1)
-    answer = gateway.ask(host.hostname, "/", "GET", "X-Forwarded-For: 192.0.2.2")
-    assert numbers(answer)[:2] == (100, 99)
+    answer = gateway.request(host.hostname, "/", "GET", "X-Forwarded-For: 192.0.2.2")
+    assert rate_limit_values(answer)[:2] == (100, 99)
     assert metric(gateway, 'smartgw_redis_errors_total{reason="closed"}') >= 1
 
 
@@ -93,8 +93,8 @@ def test_without_the_program_each_counts_alone(
         lines = json.loads(gateway.internal("/readyz")[1])["degraded"]
         assert any("redis_down: " in line for line in lines)
         assert status(gateway)["redis"]["kind"] == "memory"
-        answer = gateway.ask(cluster.host().hostname)
-        assert numbers(answer)[:2] == (100, 99)
+        answer = gateway.request(cluster.host().hostname)
+        assert rate_limit_values(answer)[:2] == (100, 99)
     finally:
         gateway.stop()
 
@@ -117,11 +117,11 @@ async def test_a_store_that_is_named_is_the_one() -> None:
     for each, kind in ((named, "standalone"), (settings(), "memory")):
         counting = CounterStore(each)
         await counting.start()
-        assert counting.told(each) is each
+        assert counting.worker_settings(each) is each
         assert counting.status(Counters())["kind"] == kind
         await counting.stop()
     counting = CounterStore(named)
     counters = Counters()
     counters.redis_disconnected = 2
-    (line,) = faults_told(counting.faults(counters))
+    (line,) = faults_told(counting.findings(counters))
     assert "127.0.0.1:1 is not responding. 2 of 4 processes are using local counters" in line

@@ -19,7 +19,7 @@ from smartgw.control.readiness import ReadinessTracker
 from smartgw_hosts import keyfile
 from tests.e2e.drills.handover import drill, parse
 from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
-from tests.support.generations import QUICK, Successor, clean, end, exit_code, handing_over, workers
+from tests.support.generations import FAST_SHUTDOWN, Successor, clean_up_gateways, signal_and_wait, exit_code, gateway_with_handover, workers
 from tests.support.servers import PATIENCE, free_port
 
 
@@ -51,7 +51,7 @@ def test_the_next_is_as_complete(generations: Cluster) -> None:
     """11.1: the next generation takes over only when it has the hosts of the one before; that
     one stops accepting at once, and its streams go on.
     """
-    before = handing_over(
+    before = gateway_with_handover(
         generations, {"processes": {"shutdown_delay": 10, "drain_timeout": PATIENCE}}
     )
     after = Successor(before)
@@ -61,31 +61,31 @@ def test_the_next_is_as_complete(generations: Cluster) -> None:
         request = f"GET / HTTP/1.1\r\nHost: {hosts[0].hostname}\r\n\r\n".encode()
         with before.downstream() as kept:
             kept.send(request)
-            assert kept.answer().one("connection") == ""
+            assert kept.read_response().header("connection") == ""
             path = before.folder / "handover.sock"
             assert stat.S_IMODE(os.stat(path).st_mode) == 0o600
             after.spawn()
             while not after.ready():
-                answer = before.ask(hosts[1].hostname)
+                answer = before.request(hosts[1].hostname)
                 assert answer.status == 200
             generations.gateways = [after]
             assert [after.state(host.host_id) for host in hosts] == ["healthy"] * 5
-            assert after.ask(hosts[2].hostname).one("connection") == ""
+            assert after.request(hosts[2].hostname).header("connection") == ""
             assert before.running
             kept.send(request)
-            answer = kept.answer()
-            assert (answer.status, answer.one("connection")) == (200, "close")
+            answer = kept.read_response()
+            assert (answer.status, answer.header("connection")) == (200, "close")
             assert kept.closed()
         assert exit_code(before) == 0
         assert path.exists(), "it is the next generation's now"
     finally:
         generations.gateways = []
-        clean(after, before)
+        clean_up_gateways(after, before)
 
 
 def test_a_next_that_dies_early(generations: Cluster) -> None:
     """11.1: when the next generation dies before it serves, the old one goes on as before."""
-    before = handing_over(generations, {"processes": {"shutdown_delay": 0, "workers": 2}})
+    before = gateway_with_handover(generations, {"processes": {"shutdown_delay": 0, "workers": 2}})
     dying, after = Successor(before), Successor(before)
     try:
         generations.gateways = [before]
@@ -98,15 +98,15 @@ def test_a_next_that_dies_early(generations: Cluster) -> None:
         wait_until(lambda: "the new process is starting" in before.log())
         dying.kill()
         wait_until(lambda: "continuing to serve" in before.log())
-        assert before.ask(host.hostname).one("connection") == ""
+        assert before.request(host.hostname).header("connection") == ""
         assert len(workers(before)) == 2
         generations.gateways = []
         after.start()
-        assert after.ask(host.hostname).status == 200
+        assert after.request(host.hostname).status == 200
         assert exit_code(before) == 0
     finally:
         generations.gateways = []
-        clean(after, dying, before)
+        clean_up_gateways(after, dying, before)
 
 
 def test_a_next_without_the_directory_does_not_take_over(
@@ -123,7 +123,7 @@ def test_a_next_without_the_directory_does_not_take_over(
     }
     directory.write_text(json.dumps({"clusters": [entry]}))
     settings = {"peers": {"file": str(directory)}, "identity": {"seed_file": str(seed)}}
-    before = handing_over(generations, settings)
+    before = gateway_with_handover(generations, settings)
     after = Successor(before)
     try:
         wait_until(lambda: before.internal("/api/v3/discovery/clusters")[0] == 200)
@@ -134,12 +134,12 @@ def test_a_next_without_the_directory_does_not_take_over(
         wait_until(lambda: "continuing to serve" in before.log())
         assert before.internal("/readyz")[0] == 200
     finally:
-        clean(after, before)
+        clean_up_gateways(after, before)
 
 
 def test_a_socket_that_nobody_serves(generations: Cluster) -> None:
     """11.1: a path left behind by a killed gateway does not stop the next one."""
-    before = handing_over(generations, QUICK)
+    before = gateway_with_handover(generations, FAST_SHUTDOWN)
     again = Gateway(generations)
     again.port = before.port
     again.internal_port = before.internal_port
@@ -148,15 +148,15 @@ def test_a_socket_that_nobody_serves(generations: Cluster) -> None:
         before.kill()
         assert (before.folder / "handover.sock").exists()
         again.start()
-        assert end(again) == 0
+        assert signal_and_wait(again) == 0
         assert not (before.folder / "handover.sock").exists()
     finally:
-        clean(again, before)
+        clean_up_gateways(again, before)
 
 
 def test_other_addresses(generations: Cluster) -> None:
     """11.1: what the next generation listens on is what its configuration says."""
-    before = handing_over(generations)
+    before = gateway_with_handover(generations)
     after = Successor(before)
     try:
         text = before.config.read_text()
@@ -169,12 +169,12 @@ def test_other_addresses(generations: Cluster) -> None:
                 client.sendall(b"GET / HTTP/1.1\r\nHost: nobody.smart-app.test\r\n\r\n")
                 assert client.recv(100).startswith(b"HTTP/1.1 404")
     finally:
-        clean(after, before)
+        clean_up_gateways(after, before)
 
 
 def test_one_that_does_not_hand_over(generations: Cluster) -> None:
     """11.1: a running gateway that stands still is named, and its successor does not start."""
-    before = handing_over(generations)
+    before = gateway_with_handover(generations)
     after = Successor(before)
     try:
         before.freeze()
@@ -187,7 +187,7 @@ def test_one_that_does_not_hand_over(generations: Cluster) -> None:
         assert before.internal("/readyz")[0] == 200
     finally:
         before.thaw()
-        clean(after, before)
+        clean_up_gateways(after, before)
 
 
 async def test_a_table_that_fills_has_longer_than_a_lease() -> None:

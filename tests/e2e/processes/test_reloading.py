@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import Activated, clean, end, status
+from tests.support.generations import SocketActivatedGateway, clean_up_gateways, signal_and_wait, status
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +27,7 @@ def hang_up(gateway: Gateway, word: str) -> None:
     """Send SIGHUP and wait until the log has one more `word`."""
     before = gateway.log().count(word)
     gateway.signal(signal.SIGHUP)
-    wait_until(lambda: gateway.log().count(word) > before, what=gateway.log())
+    wait_until(lambda: gateway.log().count(word) > before, description=gateway.log())
 
 
 @pytest.mark.parametrize("workers", [1, 2])
@@ -52,7 +52,7 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
         with gateway.downstream() as client:
             request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
             client.send(request)
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
 
             changed = good.replace('"smart-app.test", ', '"smart-app.test", "other.test", ')
             changed = changed.replace("uri_bytes = 4000", "uri_bytes = 100")
@@ -63,26 +63,26 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
                 gateway,
                 "these settings take effect only after a restart: discovery.heartbeat_interval",
             )
-            wait_until(lambda: gateway.ask(f"{host.app}.other.test").status == 200)
-            assert gateway.ask(host.hostname, "/" + "x" * 200).status == 414
+            wait_until(lambda: gateway.request(f"{host.app}.other.test").status == 200)
+            assert gateway.request(host.hostname, "/" + "x" * 200).status == 414
             assert status(gateway)["gateway"]["base_domains"][1] == "other.test"
             client.send(request)
-            assert client.answer().status == 200, "a connection goes on over it"
+            assert client.read_response().status == 200, "a connection goes on over it"
             wait_until(lambda: log.exists() and host.app in log.read_text())
 
         gateway.config.write_text(good.replace("uri_bytes = 4000", "uri_bytes = true"))
         hang_up(gateway, "the current one stays active")
         assert "limits.uri_bytes" in gateway.log()
-        assert gateway.ask(f"{host.app}.other.test").status == 200
+        assert gateway.request(f"{host.app}.other.test").status == 200
 
         gateway.config.write_text(good)
         hang_up(gateway, "configuration reloaded")
-        wait_until(lambda: gateway.ask(f"{host.app}.other.test").status == 404)
-        assert gateway.ask(host.hostname, "/" + "x" * 200).status == 200
-        assert end(gateway) == 0
+        wait_until(lambda: gateway.request(f"{host.app}.other.test").status == 404)
+        assert gateway.request(host.hostname, "/" + "x" * 200).status == 200
+        assert signal_and_wait(gateway) == 0
     finally:
         reloading.gateways = []
-        clean(gateway)
+        clean_up_gateways(gateway)
 
 
 def test_sighup_changes_the_enrollment_file(reloading: Cluster, tmp_path: Path) -> None:
@@ -105,25 +105,25 @@ def test_sighup_changes_the_enrollment_file(reloading: Cluster, tmp_path: Path) 
         wait_until(lambda: gateway.state(host.host_id) == "healthy")
     finally:
         reloading.gateways = []
-        clean(gateway)
+        clean_up_gateways(gateway)
 
 
 def test_socket_activation(reloading: Cluster) -> None:
     """11.1: sockets of the service manager (LISTEN_FDS, named http and internal) are listened on
     instead of those of the file, and outlive the gateway.
     """
-    gateway = Activated(reloading, {"processes": {"shutdown_delay": 0, "workers": 2}})
+    gateway = SocketActivatedGateway(reloading, {"processes": {"shutdown_delay": 0, "workers": 2}})
     try:
         gateway.start()
         reloading.gateways = [gateway]
         host = reloading.host()
-        assert gateway.ask(host.hostname).status == 200
-        assert end(gateway) == 0
+        assert gateway.request(host.hostname).status == 200
+        assert signal_and_wait(gateway) == 0
         with gateway.downstream() as client:
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
             gateway.start()
-            assert client.answer().status == 200, "it waited in the queue"
-        assert gateway.ask(host.hostname).status == 200
+            assert client.read_response().status == 200, "it waited in the queue"
+        assert gateway.request(host.hostname).status == 200
     finally:
         reloading.gateways = []
-        clean(gateway)
+        clean_up_gateways(gateway)

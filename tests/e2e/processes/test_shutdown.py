@@ -15,11 +15,11 @@ import pytest
 
 from smartgw.cli.client import ApiEndpoint
 from smartgw.cli.tables import hosts_table
-from smartgw.commands.status import apps_table, ask, head
+from smartgw.commands.status import apps_table, fetch_status, gateway_details
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.transport.websocket import GOING_AWAY
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
-from tests.support.generations import QUICK, clean, drain, end, exit_code, status
+from tests.support.generations import FAST_SHUTDOWN, clean_up_gateways, drain, signal_and_wait, exit_code, status
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each, serve
@@ -69,8 +69,8 @@ def host_of(cluster: Cluster, gateway: Gateway, script: Script = serve) -> str:
 
 def quiet_until(gateway: Gateway, step: DrainStep, client: Downstream) -> None:
     """Wait for a step of the drain; nothing comes to the client before."""
-    while step.told not in gateway.log():
-        assert not client.readable(0.02) or step.told in gateway.log()
+    while step.description not in gateway.log():
+        assert not client.readable(0.02) or step.description in gateway.log()
 
 
 def refuses(gateway: Gateway) -> bool:
@@ -94,28 +94,28 @@ def test_the_order_of_sigterm(ending: Cluster, workers: int, connect: Connect) -
         idle, slow = connect(gateway), connect(gateway)
         request = f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode()
         idle.send(request)
-        assert idle.answer().one("connection") == ""
+        assert idle.read_response().header("connection") == ""
         began = time.monotonic()
         gateway.signal(signal.SIGTERM)
         wait_until(lambda: gateway.internal("/readyz")[0] == 503)
         missing = json.loads(gateway.internal("/readyz")[1])["missing"]
         assert any("drain" in text for text in missing)
-        answer = gateway.ask(hostname)
-        assert (answer.status, answer.one("connection")) == (200, "close"), "it still accepts"
+        answer = gateway.request(hostname)
+        assert (answer.status, answer.header("connection")) == (200, "close"), "it still accepts"
         slow.send(request.replace(b"GET /", b"GET /slow"))
         wait_until(lambda: refuses(gateway))
         assert time.monotonic() - began > 2.9
         idle.send(request)
-        answer = idle.answer()
-        assert (answer.status, answer.one("connection")) == (200, "close")
+        answer = idle.read_response()
+        assert (answer.status, answer.header("connection")) == (200, "close")
         assert idle.closed()
         go.set()
-        answer = slow.answer()
+        answer = slow.read_response()
         assert (answer.status, answer.body) == (200, b"done")
         assert exit_code(gateway) == 0, "nobody was left to wait for"
         assert "Traceback" not in gateway.log()
     finally:
-        clean(gateway)
+        clean_up_gateways(gateway)
 
 
 def test_idle_connections_are_closed_at_the_end(ending: Cluster, connect: Connect) -> None:
@@ -125,14 +125,14 @@ def test_idle_connections_are_closed_at_the_end(ending: Cluster, connect: Connec
         hostname = host_of(ending, gateway)
         client = connect(gateway)
         client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
         gateway.signal(signal.SIGTERM)
-        quiet_until(gateway, DrainStep.SEND_AWAY, client)
+        quiet_until(gateway, DrainStep.CLOSE_IDLE, client)
         assert client.closed()
         assert client.ended == "fin"
         assert exit_code(gateway) == 0
     finally:
-        clean(gateway)
+        clean_up_gateways(gateway)
 
 
 def test_a_second_signal_ends_at_once(ending: Cluster, workers: int) -> None:
@@ -141,14 +141,14 @@ def test_a_second_signal_ends_at_once(ending: Cluster, workers: int) -> None:
     try:
         gateway.signal(signal.SIGTERM)
         wait_until(lambda: gateway.internal("/readyz")[0] == 503)
-        assert end(gateway) == -signal.SIGTERM
+        assert signal_and_wait(gateway) == -signal.SIGTERM
     finally:
-        clean(gateway)
+        clean_up_gateways(gateway)
 
 
 def test_what_does_not_end_is_cut(ending: Cluster, connect: Connect) -> None:
     """11.1: the time to drain bounds the end, whatever is in flight."""
-    gateway = started(ending, QUICK)
+    gateway = started(ending, FAST_SHUTDOWN)
     try:
 
         def never(connection: Connection, request: Request) -> None:
@@ -159,10 +159,10 @@ def test_what_does_not_end_is_cut(ending: Cluster, connect: Connect) -> None:
         client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
         wait_until(lambda: ending.hosts[-1].upstream.requests)
         began = time.monotonic()
-        assert end(gateway) == 0
+        assert signal_and_wait(gateway) == 0
         assert time.monotonic() - began > 1.8
     finally:
-        clean(gateway)
+        clean_up_gateways(gateway)
 
 
 def test_websockets_are_sent_away(ending: Cluster, workers: int, connect: Connect) -> None:
@@ -182,25 +182,25 @@ def test_websockets_are_sent_away(ending: Cluster, workers: int, connect: Connec
         hostname = host_of(ending, gateway, each(app))
         client = connect(gateway)
         client.send(HANDSHAKE.format(hostname=hostname).encode())
-        assert client.answer().status == 101
-        assert client.take(5) == b"\x82\x06abc"
+        assert client.read_response().status == 101
+        assert client.read_exactly(5) == b"\x82\x06abc"
         gateway.signal(signal.SIGTERM)
-        quiet_until(gateway, DrainStep.SEND_AWAY, client)
+        quiet_until(gateway, DrainStep.CLOSE_IDLE, client)
         assert not client.readable(0.1), "a frame is not cut in two"
         client.send(b"\x81\x82mask\x00\x00")
-        assert client.take(7) == b"def" + GOING_AWAY
+        assert client.read_exactly(7) == b"def" + GOING_AWAY
         client.send(b"\x88\x82mask\x6e\x88")
         wait_until(lambda: len(seen) == 2)
         assert seen == [b"\x81\x82mask\x00\x00", b"\x88\x82mask\x6e\x88"]
-        assert client.rest() == b"", "nothing follows a close frame"
+        assert client.read_to_end() == b"", "nothing follows a close frame"
         assert exit_code(gateway) == 0
     finally:
-        clean(gateway)
+        clean_up_gateways(gateway)
 
 
 def test_drain_and_undo(ending: Cluster, workers: int) -> None:
     """11.1: `drain` does the same as SIGTERM without exiting, and can be undone."""
-    gateway = started(ending, QUICK, workers)
+    gateway = started(ending, FAST_SHUTDOWN, workers)
     try:
         hostname = host_of(ending, gateway)
         code, said = drain(gateway)
@@ -212,18 +212,18 @@ def test_drain_and_undo(ending: Cluster, workers: int) -> None:
         code, said = drain(gateway, "--json", undo=True)
         assert (code, json.loads(said)) == (0, {"phase": "serving"})
         wait_until(lambda: not refuses(gateway))
-        answer = gateway.ask(hostname)
-        assert (answer.status, answer.one("connection")) == (200, "")
+        answer = gateway.request(hostname)
+        assert (answer.status, answer.header("connection")) == (200, "")
         assert gateway.internal("/readyz")[0] == 200
         assert drain(gateway)[0] == 0
-        assert end(gateway) == 0, "a drained gateway still ends"
+        assert signal_and_wait(gateway) == 0, "a drained gateway still ends"
     finally:
-        clean(gateway)
+        clean_up_gateways(gateway)
 
 
 def test_drain_of_a_host(ending: Cluster, connect: Connect) -> None:
     """11.1: drain takes a host out of choice for new requests; what it carries goes on."""
-    gateway = started(ending, QUICK, 2)
+    gateway = started(ending, FAST_SHUTDOWN, 2)
     go = threading.Event()
     try:
 
@@ -239,22 +239,22 @@ def test_drain_of_a_host(ending: Cluster, connect: Connect) -> None:
         wait_until(lambda: len(host.upstream.requests) == 1)
         code, said = drain(gateway, "--host", host.host_id)
         assert code == 0, said
-        wait_until(lambda: gateway.ask(hostname).status == 503)
+        wait_until(lambda: gateway.request(hostname).status == 503)
         assert status(gateway)["gateway"]["drained_hosts"] == [host.host_id]
         go.set()
-        assert slow.answer().body == b"done"
+        assert slow.read_response().body == b"done"
         assert gateway.state(host.host_id) == "drained"
-        told = ask(ApiEndpoint(f"127.0.0.1:{gateway.internal_port}"))
+        told = fetch_status(ApiEndpoint(f"127.0.0.1:{gateway.internal_port}"))
         hosts = json.loads(gateway.internal("/api/v3/hosts")[1])["hosts"]
-        shown = [*head(told), *hosts_table(hosts, len(hosts)), *apps_table(told)]
+        shown = [*gateway_details(told), *hosts_table(hosts, len(hosts)), *apps_table(told)]
         undo = f"smartgw undrain --host {host.host_id}"
         assert any(line.endswith(f"by an operator; {undo}") for line in shown)
         assert any(line.startswith(f"drained   {host.host_id}") for line in shown)
         assert any(line.endswith("drained 1") for line in shown), "its app has no other host"
         assert drain(gateway, "--host", host.host_id, undo=True)[0] == 0
-        wait_until(lambda: gateway.ask(hostname).status == 200)
+        wait_until(lambda: gateway.request(hostname).status == 200)
         code, said = drain(gateway, "--host", "nobody")
         assert code == 1
         assert "nobody" in said
     finally:
-        clean(gateway)
+        clean_up_gateways(gateway)

@@ -19,11 +19,11 @@ from typing import Any
 import pytest
 
 from smartgw.control.health.heartbeat import GatewayReport, decode, subject_of
-from smartgw.routing.tunnels import RETURN_SECONDS
+from smartgw.routing.tunnels import RECONNECT_SECONDS
 from smartgw_hosts.tunnel.dial import GatewayDialer
 from tests.support.crashing_gateway import NEW_STEPS, OLD_STEPS
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.generations import Successor, clean, end, exit_code, handing_over
+from tests.support.generations import Successor, clean_up_gateways, signal_and_wait, exit_code, gateway_with_handover
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.tunnel_hosts import DialingHost, tunneled
@@ -49,7 +49,7 @@ def generations(cluster: Cluster) -> Iterator[list[Gateway]]:
         yield started
         assert [one.log() for one in started if "Traceback" in one.log()] == []
     finally:
-        clean(*reversed(started))
+        clean_up_gateways(*reversed(started))
 
 
 class Crashing(Successor):
@@ -107,12 +107,12 @@ def test_a_gateway_starts_while_earlier_generations_drain(
         "state": {"dir": str(tmp_path / "state")},
         "dns": {"listen": [f"127.0.0.1:{free_port()}"]},
     }
-    first = handing_over(cluster, changes)
+    first = gateway_with_handover(cluster, changes)
     early, crashed = Crashing(first), Successor(first)
     stopped, last = Restarted(first), Restarted(first)
     generations += [first, early, crashed, stopped, last]
     host = cluster.host(each(stream_or_reply))
-    wait_until(lambda: first.ask(host.hostname).status == 200)
+    wait_until(lambda: first.request(host.hostname).status == 200)
 
     token = tmp_path / "state" / "operator.json"
     before = token.read_text()
@@ -125,13 +125,13 @@ def test_a_gateway_starts_while_earlier_generations_drain(
         crashed.start()
         crashed.kill()
         stopped.start()
-        wait_until(lambda: stopped.ask(host.hostname).status == 200)
+        wait_until(lambda: stopped.request(host.hostname).status == 200)
         assert first.running
     with open_stream(stopped, host.hostname):
         stopped.signal(signal.SIGTERM)
         wait_until(lambda: "closing the listening sockets" in stopped.log())
         last.start()
-        assert last.ask(host.hostname).status == 200
+        assert last.request(host.hostname).status == 200
         assert stopped.running
     assert exit_code(stopped) == 0
 
@@ -147,7 +147,7 @@ def test_either_process_is_killed_at_each_step(
         "state": {"dir": str(tmp_path / "state")},
         "dns": {"listen": [f"127.0.0.1:{free_port()}"]},
     }
-    first = handing_over(cluster, changes)
+    first = gateway_with_handover(cluster, changes)
     generations.append(first)
     host = cluster.host(each(stream_or_reply))
 
@@ -157,7 +157,7 @@ def test_either_process_is_killed_at_each_step(
         return made
 
     def serves(gateway: Gateway) -> bool:
-        return all(gateway.ask(one.hostname).status == 200 for one in (host, tunnel_host))
+        return all(gateway.request(one.hostname).status == 200 for one in (host, tunnel_host))
 
     with tunneled(cluster, first) as tunnel_host:
         current = generation().start()
@@ -170,13 +170,13 @@ def test_either_process_is_killed_at_each_step(
                 if NEW_STEPS.index(step) <= NEW_STEPS.index("before take"):
                     assert serves(current), step
                 current = generation().start()
-                wait_until(lambda gateway=current: serves(gateway), what=step)  # type: ignore[misc]
+                wait_until(lambda gateway=current: serves(gateway), description=step)  # type: ignore[misc]
         for step in OLD_STEPS:
             victim = current
             victim.crash_at(step)
             current = generation().start()
             assert exit_code(victim) == -signal.SIGKILL, step
-            wait_until(lambda gateway=current: serves(gateway), what=step)  # type: ignore[misc]
+            wait_until(lambda gateway=current: serves(gateway), description=step)  # type: ignore[misc]
 
 
 def test_requests_wait_for_slow_tunnel_hosts(
@@ -190,7 +190,7 @@ def test_requests_wait_for_slow_tunnel_hosts(
 
     verifier = Upstream(each(confirm))
     changes = {"processes": {"workers": 1}, "tunnels": {"verifier_url": verifier.address}}
-    before = handing_over(cluster, changes)
+    before = gateway_with_handover(cluster, changes)
     after = Successor(before)
     generations += [before, after]
     set_workers(before, 2)
@@ -215,9 +215,9 @@ def test_requests_wait_for_slow_tunnel_hosts(
         wait_until(lambda: "took over" in after.log())
         clients = stack.enter_context(ThreadPoolExecutor(8))
         stack.callback(may_dial.set)
-        answers = [clients.submit(after.ask, host.hostname, "/", "POST") for host in hosts * 4]
+        answers = [clients.submit(after.request, host.hostname, "/", "POST") for host in hosts * 4]
         assert after.internal("/readyz")[0] == 200
-        time.sleep(RETURN_SECONDS + 1)  # longer than requests wait for a host that is lost
+        time.sleep(RECONNECT_SECONDS + 1)  # longer than requests wait for a host that is lost
         may_dial.set()
         assert [answer.result().status for answer in answers] == [200] * 8
 
@@ -260,11 +260,11 @@ def test_a_handover_raises_no_alarm_and_one_generation_reports(
         "state": {"dir": str(state)},
         "discovery": {"record_file": str(tmp_path / "recording")},
     }
-    before = handing_over(cluster, changes)
+    before = gateway_with_handover(cluster, changes)
     after = Successor(before)
     generations += [before, after]
     host = cluster.host(each(stream_or_reply))
-    wait_until(lambda: before.ask(host.hostname).status == 200)
+    wait_until(lambda: before.request(host.hostname).status == 200)
     wait_until(lambda: (state / "snapshot").exists() and (state / "desired").exists())
     # The new generation listens for a whole heartbeat, and meanwhile tries to write its files.
     text = before.config.read_text()
@@ -275,7 +275,7 @@ def test_a_handover_raises_no_alarm_and_one_generation_reports(
             after.start()
         assert exit_code(before) == 0
         wait_until(lambda: reports)
-        assert end(after, signal.SIGINT) == 0
+        assert signal_and_wait(after, signal.SIGINT) == 0
         wait_until(lambda: reports[-1].leaving)
 
     *running, _ = reports
@@ -296,7 +296,7 @@ def load(gateway: Gateway, hostnames: Sequence[str], pause: float) -> Iterator[C
     def send(hostname: str, method: str) -> None:
         while not over.wait(pause):
             try:
-                answer = gateway.ask(hostname, "/", method)
+                answer = gateway.request(hostname, "/", method)
                 outcome = hostname if answer.status == 200 else f"{hostname} {answer.body!r}"
             except Exception as error:
                 outcome = f"{hostname} {error!r}"
@@ -335,7 +335,7 @@ def test_handovers_under_load_lose_no_request(
 ) -> None:
     """11.1, 13.11: with a sidecar app and a tunnel app, and with one or several workers."""
     changes = {"processes": {"workers": 1}, "state": {"dir": str(tmp_path / "state")}}
-    first = handing_over(cluster, changes)
+    first = gateway_with_handover(cluster, changes)
     generations.append(first)
     others = [Gateway(cluster).start() for _ in range(siblings)]
     generations += others
@@ -348,7 +348,7 @@ def test_handovers_under_load_lose_no_request(
     tunnel = DialingHost(cluster, tunnel_app, cluster.new_host_id(), app.port, first_url, *options)
     hostnames = [f"{sidecar_app}.{BASE_DOMAIN}", tunnel.hostname]
     with contextlib.closing(app), sidecar, tunnel:
-        wait_until(lambda: all(first.ask(hostname).status == 200 for hostname in hostnames))
+        wait_until(lambda: all(first.request(hostname).status == 200 for hostname in hostnames))
         with load(first, hostnames, pause) as outcomes:
             for count in workers:
                 set_workers(first, count)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.e2e.drills.clients import Many, addresses
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
-from tests.support.generations import children, clean, drain, end, gone, metric, status, workers
+from tests.support.generations import children, clean_up_gateways, drain, signal_and_wait, wait_for_exit, metric, status, workers
 from tests.support.servers import alive, command
 
 TWO: Config = {"processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 2.0}}
@@ -49,7 +49,7 @@ def test_two_workers_serve(several: Cluster, pair: Gateway) -> None:
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
     for client in clients:
         client.send(request)
-    assert all(client.answer().status == 200 for client in clients)
+    assert all(client.read_response().status == 200 for client in clients)
     assert metric(pair, 'smartgw_requests_total{status_class="2xx"}') == before + 40
     assert metric(pair, "smartgw_connections") == 40
     assert sum(worker["connections"] for worker in workers(pair)) == 40
@@ -97,7 +97,7 @@ def test_a_killed_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
     clients = [pair.downstream() for _ in range(40)]
     for client in clients:
         client.send(request)
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
     held = {worker["pid"]: worker["connections"] for worker in workers(pair)}
     before = metric(pair, 'smartgw_requests_total{status_class="2xx"}')
     victim = min(held, key=lambda pid: held[pid])
@@ -107,10 +107,10 @@ def test_a_killed_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
     assert len(kept) == 40 - held[victim]
     for client in kept:
         client.send(request)
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
     assert metric(pair, 'smartgw_requests_total{status_class="2xx"}') == before + len(kept)
     assert sum(worker["restarts"] for worker in workers(pair)) >= 1
-    assert pair.ask(host.hostname).status == 200
+    assert pair.request(host.hostname).status == 200
     for client in clients:
         client.close()
 
@@ -188,7 +188,7 @@ def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
     for client in clients:
         client.send(request)
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
     entry = next(text for text in several.entries if f'"{host.host_id}"' in text)
     several.entries.remove(entry)
     several.write_enrollment()
@@ -196,22 +196,22 @@ def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:
         answered = 200
         while answered in (200, 502):  # 502: it was under way as the host's connection ended
             client.send(request)
-            answered = client.answer().status
+            answered = client.read_response().status
         assert answered in (503, 404)
         client.close()
     several.entries.append(entry)
     several.write_enrollment()
     several.wait_healthy(host)
-    answers = [pair.ask(host.hostname).status for _ in range(20)]
+    answers = [pair.request(host.hostname).status for _ in range(20)]
     assert answers == [200] * 20
 
 
 def test_a_host_that_refuses_is_challenged(several: Cluster, pair: Gateway) -> None:
     """3.7: a worker tells which host refused it; that host is challenged at once."""
     host = several.host()
-    assert pair.ask(host.hostname).status == 200
+    assert pair.request(host.hostname).status == 200
     host.upstream.refuse()
-    wait_until(lambda: pair.ask(host.hostname).status in (502, 503))
+    wait_until(lambda: pair.request(host.hostname).status in (502, 503))
     wait_until(lambda: pair.state(host.host_id) == "unhealthy")
     host.upstream.listen()
 
@@ -224,15 +224,15 @@ def test_no_worker_is_left(several: Cluster) -> None:
             gateway.start()
         pids = [serving(first), serving(second)]
         assert set(pids[0]) <= children(first.pid)
-        assert end(first) == 0
-        gone(pids[0])
+        assert signal_and_wait(first) == 0
+        wait_for_exit(pids[0])
         second.kill()
-        gone(pids[1])
+        wait_for_exit(pids[1])
     finally:
-        clean(first, second)
+        clean_up_gateways(first, second)
 
 
 def test_own_hostnames_are_answered(pair: Gateway) -> None:
     """3.1: the gateway's own hostnames are served by the control process, whoever accepts."""
-    answers = [pair.ask("api.smart-app.test", "/healthz") for _ in range(8)]
+    answers = [pair.request("api.smart-app.test", "/healthz") for _ in range(8)]
     assert [answer.status for answer in answers] == [200] * 8

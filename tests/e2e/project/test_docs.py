@@ -23,14 +23,14 @@ import pytest
 from infra.release import __main__ as release
 from smartgw.app import feature_classes
 from smartgw.base import readiness
-from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.base.readiness import Phase
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.telemetry.labels import TokenFault
 from smartgw.commands.config import settings_model
 from smartgw.commands.main import COMMANDS, _parser, main
 from smartgw.control.feature import problem_types
-from smartgw.control.workers.reload import fixed_settings
+from smartgw.control.workers.reload import restart_only_settings
 from smartgw.features.changes.api.document import ChangeWrite, read_document
 from smartgw.features.hosts import cache as host_cache
 from smartgw.features.hosts import dialed
@@ -40,7 +40,7 @@ from smartgw.routing.clusters import view
 from smartgw.routing.policy import STICKY_COOKIE
 from smartgw.state import service
 from smartgw.state.disk import cache
-from smartgw.state.disk.bundle import FileFault
+from smartgw.state.disk.bundle import FileRejectReason
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
@@ -49,7 +49,7 @@ from smartgw_hosts.protocol.enrollment import parse as parse_enrollments
 from smartgw_hosts.registry import pool
 from smartgw_hosts.registry.records import HostState
 from tests.support.gateway import wait_until
-from tests.support.generate_docs import PARTS, exposition, renewed, tracked
+from tests.support.generate_docs import PARTS, exposition, regenerate_page, tracked_files
 from tests.support.markdown import blocks
 from tests.support.model_quickstart import follow_model_quickstart
 from tests.support.paths import REPO
@@ -64,7 +64,7 @@ from tests.support.walkthroughs import (
 )
 
 PAGES = [REPO / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING", "SECURITY")]
-PAGES += tracked(REPO / "docs", ".md")
+PAGES += tracked_files(REPO / "docs", ".md")
 RUN = (REPO / "run").read_text()
 # File names that could be mistaken for settings.
 FILES = {"identity.seed"}
@@ -149,7 +149,7 @@ def test_the_index_names_every_page() -> None:
 @pytest.mark.parametrize("page", PARTS)
 def test_what_code_makes_is_up_to_date(page: str) -> None:
     """Docs: the generated parts match the output of tests/support/generate_docs.py."""
-    assert read(page) == renewed(page, read(page))
+    assert read(page) == regenerate_page(page, read(page))
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
@@ -184,7 +184,7 @@ def test_toml_in_pages_is_accepted(path: Path) -> None:
             rules = app_rules.read(tomllib.loads(text))
             assert rules.routes or rules.plugins
         elif text.startswith(("[apps.", "[[rules.", "delete = ", "manager = ")):
-            assert read_document(ChangeWrite(**tomllib.loads(text)), Reserved()).faults == []
+            assert read_document(ChangeWrite(**tomllib.loads(text)), Reserved()).errors == []
         else:
             settings_model().model_validate(tomllib.loads(text))
 
@@ -239,9 +239,9 @@ def test_owners_in_pages_are_the_real_ones(capsys: pytest.CaptureFixture[str]) -
 def test_the_list_of_clusters_in_pages_is_one() -> None:
     """4.3: the cluster lists in docs/clusters.md and infra/ both parse."""
     (text,) = blocks(REPO / "docs/clusters.md", "json")
-    assert parse_clusters(text.encode(), by_hand=True).voters == ("eu-1",)
+    assert parse_clusters(text.encode(), strict=True).voters == ("eu-1",)
     example = (REPO / "infra/clusters/clusters.json").read_bytes()
-    found = parse_clusters(example, by_hand=True)
+    found = parse_clusters(example, strict=True)
     assert {cluster.state.value for cluster in found.clusters} == {"active", "draining"}
     assert {len(cluster.keys) for cluster in found.clusters} == {1, 2}
 
@@ -301,7 +301,7 @@ def test_paragraphs_that_tests_name_exist() -> None:
     """Docs: each number before the colon in a test docstring is a contract paragraph."""
     there = set(re.findall(r"^\*\*(\d+\.\d+)\*\*", read("contract.md"), re.MULTILINE))
     cited = re.compile(r'"""(\d+\.\d+(?:(?:, | and )\d+\.\d+)*): ')
-    for path in tracked(REPO / "tests", ".py"):
+    for path in tracked_files(REPO / "tests", ".py"):
         for paragraphs in cited.findall(path.read_text()):
             assert set(re.findall(r"\d+\.\d+", paragraphs)) <= there, f"{path.name}: {paragraphs}"
 
@@ -347,11 +347,11 @@ def host_reasons() -> set[str]:
 CLOSED_SETS: list[tuple[str, str, set[str]]] = [
     ("hosts.md", "## States and reasons", set(HostState)),
     ("hosts.md", "### How a verification ends", set(Proof)),
-    ("hosts.md", "### Why a message, or an app in it, was refused", set(messages.MessageFault)),
+    ("hosts.md", "### Why a message, or an app in it, was refused", set(messages.RejectionReason)),
     ("operations.md", "## Errors", set(Reason)),
     ("forwarding.md", "## Why a forward token is refused", set(TokenFault)),
     ("clusters.md", "## Modes", set(view.Mode)),
-    ("clusters.md", "### Why a source gave no list", set(view.FAULTS)),
+    ("clusters.md", "### Why a source gave no list", set(view.REJECTION_REASONS)),
     ("links.md", "### Why a forward token is refused", set(TokenFault)),
 ]
 
@@ -373,15 +373,15 @@ def test_reasons_of_hosts_are_described() -> None:
     given = {"verification: ..." if r.startswith("verification") else r for r in host_reasons()}
     assert {"verified", "lease_expired", "left", "verification: ..."} <= given
     shown = set(named(section("hosts.md", "### Reasons of a host")))
-    assert shown - set(messages.MessageFault) == given - set(messages.MessageFault)
+    assert shown - set(messages.RejectionReason) == given - set(messages.RejectionReason)
     assert {"not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed"} <= shown
 
 
 def test_errors_have_their_status_and_fault() -> None:
     """3.10: the table gives the correct status and responsible party for each reason."""
     for row in rows(section("operations.md", "## Errors")):
-        answer = ANSWERS[Reason(row[0].strip("`"))]
-        assert row[1:3] == [str(answer.status), answer.fault.value], row[0]
+        answer = ERROR_SPECS[Reason(row[0].strip("`"))]
+        assert row[1:3] == [str(answer.status), answer.source.value], row[0]
 
 
 def test_metrics_that_are_named_exist() -> None:
@@ -430,9 +430,9 @@ def test_what_readiness_says_is_described() -> None:
     """11.3: the table lists every component that `/readyz` can report as missing."""
     said: set[str] = set()
     speakers: list[Callable[..., object]] = [
-        readiness.judge,
-        host_cache.LastGood.missing,
-        cache.LastDesired.missing,
+        readiness.evaluate_readiness,
+        host_cache.HostSnapshotWriter.missing,
+        cache.StateFileWriter.missing_reason,
         service.SharedState.missing,
     ]
     for speaker in speakers:
@@ -449,14 +449,14 @@ def test_each_problem_has_a_section() -> None:
 def test_faults_of_the_snapshot_are_described() -> None:
     """11.2: every reason for rejecting a snapshot is documented."""
     text = section("operations.md", "## What outlives a restart")
-    assert set(FileFault) == set(named(text.partition("Such a file is refused")[2]))
+    assert set(FileRejectReason) == set(named(text.partition("Such a file is refused")[2]))
 
 
 def test_phases_and_fixed_settings_are_described() -> None:
     """11.1: shutdown phases and settings that cannot be reloaded are documented."""
     text = section("operations.md", "## End, reload, upgrade, drain")
     assert [phase for phase in Phase if f"`{phase}`" not in text] == []
-    for place in fixed_settings(settings_model()):
+    for place in restart_only_settings(settings_model()):
         name = ".".join(place)
         assert f"`{name}`" in text or f"`[{name}]`" in text, name
 
@@ -517,7 +517,7 @@ def test_an_own_app_joins_by_one_command_as_printed(demo: Demo) -> None:
     assert demo.type(start) == (0, "")
     assert demo.type(f"{join} &") == (0, "")
     ask = "curl -i http://docs.smart-app.localhost:8080/hosts.md"
-    wait_until(lambda: "HTTP/1.1 200" in demo.type(ask)[1], within=60, what=ask)
+    wait_until(lambda: "HTTP/1.1 200" in demo.type(ask)[1], timeout=60, description=ask)
     assert "# Hosts" in demo.type(ask)[1]
 
 
@@ -529,11 +529,11 @@ def test_an_app_joins_the_demo_as_printed(demo: Demo) -> None:
     for line in before:
         assert demo.type(line) == (0, "")
     sidecar = demo.children[-1]
-    wait_until(lambda: "HTTP/1.1 200" in demo.type(ask)[1], what=ask)
+    wait_until(lambda: "HTTP/1.1 200" in demo.type(ask)[1], description=ask)
     assert "# Hosts" in demo.type(ask)[1]
     assert re.search(r"^mine +healthy .*verified", demo.type(status)[1], re.MULTILINE)
     os.killpg(sidecar.pid, signal.SIGTERM)
-    wait_until(lambda: "no_upstream" in demo.type(ask)[1], what="503 after the sidecar has left")
+    wait_until(lambda: "no_upstream" in demo.type(ask)[1], description="503 after the sidecar has left")
 
 
 def test_an_app_of_fastapi_joins_the_demo_as_printed(demo: Demo) -> None:
@@ -546,7 +546,7 @@ def test_an_app_of_fastapi_joins_the_demo_as_printed(demo: Demo) -> None:
     for line in before:
         code, out = demo.type(line)
         assert code == 0, out
-    wait_until(lambda: '{"hello":"world"}' in demo.type(ask)[1], within=60, what=ask)
+    wait_until(lambda: '{"hello":"world"}' in demo.type(ask)[1], timeout=60, description=ask)
 
 
 def test_the_readme_joins_the_demo_in_the_same_way() -> None:

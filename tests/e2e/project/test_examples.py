@@ -13,7 +13,7 @@ import pytest
 from smartgw.commands import main
 from tests.support.gateway import Cluster, Host
 from tests.support.paths import REPO
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
 from tests.support.upstreams import HANDSHAKE, Connection, Request, Upstream, accept, each
 
@@ -85,8 +85,8 @@ class Site:
         self.host = self._cluster.host(each(stand_in), app)
         self.hostname = self.host.hostname
 
-    def request(self, target: str, *headers: str, method: str = "GET") -> Answer:
-        return self._gateway.ask(self.hostname, target, method, *headers)
+    def request(self, target: str, *headers: str, method: str = "GET") -> RawResponse:
+        return self._gateway.request(self.hostname, target, method, *headers)
 
     def forwarded(self, target: str, *headers: str, port: int | None = None) -> Request:
         """Send a request, and return it as the main server or the service on `port` got it."""
@@ -169,12 +169,12 @@ def test_nextcloud(site: Site) -> None:
         assert request.one("x-forwarded-prefix") == prefix
     for target in ("/.well-known/carddav", "/.well-known/caldav"):
         answer = site.request(target, method="PROPFIND")
-        assert (answer.status, answer.one("location")) == (301, "/remote.php/dav/")
+        assert (answer.status, answer.header("location")) == (301, "/remote.php/dav/")
     assert site.forwarded("/pushups").raw_target == b"/pushups"
     answer = site.request("/remote.php/dav/files/anna/", method="PROPFIND")
     assert answer.status == 200
-    assert answer.one("strict-transport-security") == "max-age=31536000"
-    assert answer.one("server") == answer.one("x-powered-by") == ""
+    assert answer.header("strict-transport-security") == "max-age=31536000"
+    assert answer.header("server") == answer.header("x-powered-by") == ""
 
 
 def test_mastodon(site: Site) -> None:
@@ -192,17 +192,17 @@ def test_mastodon(site: Site) -> None:
         ("/system/missing.png", ""),
         ("/@anna", ""),
     ):
-        assert site.request(target).one("cache-control") == cache_control, target
-    assert site.request("/system/media/1.png").one("x-content-type-options") == "nosniff"
+        assert site.request(target).header("cache-control") == cache_control, target
+    assert site.request("/system/media/1.png").header("x-content-type-options") == "nosniff"
     answer = site.request("/about", "Accept-Encoding: gzip")
     assert gzip.decompress(answer.body) == b"page " * 400
-    assert answer.one("strict-transport-security") == "max-age=63072000; includeSubDomains"
+    assert answer.header("strict-transport-security") == "max-age=63072000; includeSubDomains"
     assert site.upload("/api/v2/media", 99 * MIB) == 100
     assert site.upload("/api/v2/media", 99 * MIB + 1) == 413
     site.host.upstream.kill()
     answer = site.request("/packs/app.js")
     assert answer.body == b"<h1>Mastodon is unavailable</h1>"
-    assert answer.one("cache-control") == "no-store"
+    assert answer.header("cache-control") == "no-store"
 
 
 def test_synapse(site: Site) -> None:
@@ -221,8 +221,8 @@ def test_synapse(site: Site) -> None:
         site.hostname = "example.com"
         answer = site.request(f"/.well-known/matrix/{name}", "Origin: https://chat.example.org")
         assert (answer.status, json.loads(answer.body)) == (200, document)
-        assert answer.one("content-type").startswith("application/json")
-        assert answer.one("access-control-allow-origin") == "*"
+        assert answer.header("content-type").startswith("application/json")
+        assert answer.header("access-control-allow-origin") == "*"
 
 
 def test_immich(site: Site) -> None:
@@ -240,7 +240,7 @@ def test_authentik(site: Site) -> None:
     site.apply("authentik")
     answer = site.request("/page", "X-authentik-username: admin")
     assert answer.status == 302
-    assert answer.one("location") == "https://auth.example.com/?rd=wiki.example.com/page"
+    assert answer.header("location") == "https://auth.example.com/?rd=wiki.example.com/page"
     assert site.request("/outpost.goauthentik.io/../page").status == 400
     assert site.host.upstream.requests == []
     callback = "/outpost.goauthentik.io/callback?code=1"
@@ -254,7 +254,7 @@ def test_authentik(site: Site) -> None:
 def test_an_app_below_a_path(site: Site) -> None:
     site.apply_rules("Apps below a path")
     answer = site.request("/wiki?page=1")
-    assert (answer.status, answer.one("location")) == (308, "/wiki/?page=1")
+    assert (answer.status, answer.header("location")) == (308, "/wiki/?page=1")
     for target, stripped in (("/wiki/", b"/"), ("/wiki/a?b=1", b"/a?b=1")):
         request = site.forwarded(target, port=3000)
         assert (request.raw_target, request.one("x-forwarded-prefix")) == (stripped, "/wiki")

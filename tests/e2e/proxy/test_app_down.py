@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.proxy.load_balancer import FAILURES
+from smartgw.proxy.load_balancer import FAILURE_THRESHOLD
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, Sidecar, wait_until
 from tests.support.servers import free_port
 from tests.support.upstreams import Connection, Request, Upstream, each, serve
@@ -29,7 +29,7 @@ def told_by_the_sidecar(connection: Connection, request: Request) -> None:
 def statuses(gateway: Gateway, hostname: str, count: int, method: str = "GET") -> Counter[int]:
     """Send `count` requests, eight at a time, and count the response statuses."""
     with ThreadPoolExecutor(8) as pool:
-        ask = partial(gateway.ask, hostname, "/", method, body=b"x" * 99 * (method == "POST"))
+        ask = partial(gateway.request, hostname, "/", method, body=b"x" * 99 * (method == "POST"))
         return Counter(answer.status for answer in pool.map(lambda _: ask(), range(count)))
 
 
@@ -48,7 +48,7 @@ def half(request: pytest.FixtureRequest, cluster: Cluster, gateway: Gateway) -> 
         without = Sidecar(cluster, ids[1], [app], free_port(), raw=request.param)
         try:
             without.spawn()
-            wait_until(lambda: gateway.state(without.host_id) == "unhealthy", what="it is known")
+            wait_until(lambda: gateway.state(without.host_id) == "unhealthy", description="it is known")
             yield without
         finally:
             without.stop()
@@ -63,13 +63,13 @@ def test_a_host_without_its_app_gets_no_traffic(gateway: Gateway, half: Sidecar)
     assert gateway.reason(half.host_id) == "app_unreachable"
     assert statuses(gateway, hostname, 100) == {200: 100}
     app = Upstream(serve, port=half.to_port)
-    wait_until(lambda: gateway.state(half.host_id) == "healthy", what="the app's return")
-    wait_until(lambda: gateway.ask(hostname).status == 200 and app.requests, what="its traffic")
+    wait_until(lambda: gateway.state(half.host_id) == "healthy", description="the app's return")
+    wait_until(lambda: gateway.request(hostname).status == 200 and app.requests, description="its traffic")
     app.close()
     # A write sent on a connection that is already closing cannot be retried (3.7).
-    wait_until(lambda: not is_connected_to(half.to_port), what="the end of its connections")
+    wait_until(lambda: not is_connected_to(half.to_port), description="the end of its connections")
     assert statuses(gateway, hostname, 100, "POST") == {200: 100}
-    wait_until(lambda: gateway.reason(half.host_id) == "app_unreachable", what="the app's end")
+    wait_until(lambda: gateway.reason(half.host_id) == "app_unreachable", description="the app's end")
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
@@ -98,7 +98,7 @@ def test_a_body_that_is_still_coming_goes_whole_to_the_next_host(
             client.send(b"b" * 1000)
             time.sleep(0.02)
             client.send(b"c" * 1000)
-            assert client.answer("POST").status == 200
+            assert client.read_response("POST").status == 200
         assert there.upstream.requests[-1].body == b"a" * 1000 + b"b" * 1000 + b"c" * 1000
 
 
@@ -108,9 +108,9 @@ def test_a_write_that_nobody_was_given_says_so(gateway: Gateway, make_host: Make
     """
     without = make_host(each(told_by_the_sidecar))
     for size in (10, 200_000):
-        answer = gateway.ask(without.hostname, "/", "POST", body=bytes(size))
-        assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "none")
-        assert answer.one("x-smartgw-answer") == ""
+        answer = gateway.request(without.hostname, "/", "POST", body=bytes(size))
+        assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "none")
+        assert answer.header("x-smartgw-answer") == ""
         assert b"upstream_refused" in answer.body
 
 
@@ -123,8 +123,8 @@ def test_an_unproven_host_is_not_believed(cluster: Cluster, make_host: MakeHost)
         found = statuses(trusting, without.hostname, 40, "POST")
         assert found[502] == len(without.upstream.requests) > 0
         assert found[200] == len(there.upstream.requests)
-        answers = [trusting.ask(without.hostname) for _ in range(20)]
-        assert {answer.one("x-smartgw-answer") for answer in answers} == {""}
+        answers = [trusting.request(without.hostname) for _ in range(20)]
+        assert {answer.header("x-smartgw-answer") for answer in answers} == {""}
     finally:
         trusting.stop()
 
@@ -135,8 +135,8 @@ def test_an_apps_answer_is_an_answer(gateway: Gateway, make_host: MakeHost, stat
     that it has processed.
     """
     host = make_host(each(lambda connection, _: connection.reply(b"mine", status, TOLD[1])))
-    answer = gateway.ask(host.hostname, "/", "POST", body=b"x")
-    assert (answer.body, answer.one("x-smartgw-answer")) == (b"mine", "")
+    answer = gateway.request(host.hostname, "/", "POST", body=b"x")
+    assert (answer.body, answer.header("x-smartgw-answer")) == (b"mine", "")
     assert answer.head.startswith(f"HTTP/1.1 {status}".encode())
     assert len(host.upstream.requests) == 1
 
@@ -175,8 +175,8 @@ def test_one_failing_app_moves_no_other_off_its_host(gateway: Gateway, make_host
     shared = make_host(each(behave), apps)
     other = make_host(app=apps[1])
     for _ in range(60):
-        assert statuses(gateway, shared.hostname, FAILURES) == {503: FAILURES}
-        assert gateway.ask(other.hostname).status == 200
+        assert statuses(gateway, shared.hostname, FAILURE_THRESHOLD) == {503: FAILURE_THRESHOLD}
+        assert gateway.request(other.hostname).status == 200
     assert 10 < len(other.upstream.requests) < 50
 
 
@@ -190,9 +190,9 @@ def test_an_app_that_is_started_again_and_again(cluster: Cluster, gateway: Gatew
 
     def load() -> None:
         while not over.is_set():
-            answer = gateway.ask(hostname, "/", "POST", body=b"x")
+            answer = gateway.request(hostname, "/", "POST", body=b"x")
             if answer.status != 200:
-                lost.append((answer.status, answer.one("x-smartgw-request-sent")))
+                lost.append((answer.status, answer.header("x-smartgw-request-sent")))
 
     with (
         Sidecar(cluster, ids[0], [app], steady.port, raw=False),
@@ -207,9 +207,9 @@ def test_an_app_that_is_started_again_and_again(cluster: Cluster, gateway: Gatew
                 # Accepted connections are served to completion, but those in the accept queue are
                 # not.
                 restarted.refuse()
-                wait_until(lambda: state() == "unhealthy", what="the app's end told")
+                wait_until(lambda: state() == "unhealthy", description="the app's end told")
                 restarted.listen()
-                wait_until(lambda: state() == "healthy", what="its return")
+                wait_until(lambda: state() == "healthy", description="its return")
         finally:
             over.set()
             for thread in threads:

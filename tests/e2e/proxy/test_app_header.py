@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw_hosts.guard import app_of
+from smartgw_hosts.guard import app_for_request
 from tests.support.gateway import BASE_DOMAIN, Cluster, MakeHost
 from tests.support.policy_gateway import PolicyGateway
 
@@ -26,16 +26,16 @@ def shared(cluster: Cluster) -> Iterator[PolicyGateway]:
 def test_named_by_the_gateway(shared: PolicyGateway, make_host: MakeHost, hostname: str) -> None:
     """4.8: when the hostname label differs from the app id, X-Smartgw-App identifies the app."""
     host = make_host(app=[APP, "other-app"])
-    assert shared.ask(hostname, "/", "POST", "X-Smartgw-App: other-app").status == 200
+    assert shared.request(hostname, "/", "POST", "X-Smartgw-App: other-app").status == 200
     (request,) = host.upstream.requests
     assert request.one("x-smartgw-app") == APP
-    assert app_of(request.fields, host.apps) == APP
+    assert app_for_request(request.fields, host.apps) == APP
 
 
 def test_named_by_its_hostname(shared: PolicyGateway, make_host: MakeHost) -> None:
     """3.5, 4.8: when the label is the app id, no header is added and the client's is removed."""
     host = make_host(app=[APP, "other-app"])
-    assert shared.ask(host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app").status == 200
+    assert shared.request(host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app").status == 200
     (request,) = host.upstream.requests
     assert request.all("x-smartgw-app") == []
-    assert app_of(request.fields, host.apps) == APP
+    assert app_for_request(request.fields, host.apps) == APP

@@ -80,9 +80,9 @@ def upload(client: Downstream, hostname: str) -> None:
 def after_an_early_answer(client: Downstream, hostname: str) -> None:
     """Start an upload after an early response has left unread data on a host connection."""
     client.send(post(hostname, 150_000), bytes(150_000))
-    answer = client.answer("POST")
+    answer = client.read_response("POST")
     assert answer.body == b"early"
-    if answer.all("connection") == [b"close"]:
+    if answer.header_values("connection") == [b"close"]:
         # The response arrived before the upload finished, so the rest is read and discarded.
         client.close()
     else:
@@ -149,8 +149,8 @@ def test_a_connection_full_of_an_unread_request_is_not_kept(
     with gateway.downstream() as client:
         size = 4_000_000
         client.send(post(host.hostname, size).replace(b"/", b"/early", 1))
-        assert client.answer("POST").body == b"early"
-    assert gateway.ask(host.hostname, "/next").body == b"next"
+        assert client.read_response("POST").body == b"early"
+    assert gateway.request(host.hostname, "/next").body == b"next"
     assert ended.wait(PATIENCE)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.api_keys import register
-from tests.support.budget_gateway import CHAT, left_of
+from tests.support.budget_gateway import CHAT, remaining_budget
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.upstreams import Connection
@@ -54,7 +54,7 @@ def catalog(clusters: Federation, app: str, *deployments: object, **members: Any
     hostname = f"{app}.{BASE_DOMAIN}"
 
     def lists(gateway: Gateway) -> bool:
-        return gateway.ask(hostname, "/v1/models").status == 200
+        return gateway.request(hostname, "/v1/models").status == 200
 
     for gateway in clusters.gateways.values():
         wait_until(partial(lists, gateway))
@@ -69,9 +69,9 @@ def test_a_peer_serves_a_call_that_no_host_here_takes(clusters: Federation) -> N
     call = {"max_tokens": 5, "prompt": "x" * 300_000, "model": "m"}
     body = json.dumps({"Cache_Salt": "mine", **call}).encode()
     for gateway in clusters.gateways.values():
-        answer = gateway.ask(hostname, CHAT, "POST", "OpenAI-Project: other", body=body)
-        assert not answer.all("openai-organization") + answer.all("set-cookie")
-        assert answer.one("x-ratelimit-limit-tokens") == "250000"
+        answer = gateway.request(hostname, CHAT, "POST", "OpenAI-Project: other", body=body)
+        assert not answer.header_values("openai-organization") + answer.header_values("set-cookie")
+        assert answer.header("x-ratelimit-limit-tokens") == "250000"
         told = json.loads(answer.body)
         assert told["project"] == []
         assert told["call"].pop("cache_salt") == told["salt"]
@@ -85,21 +85,21 @@ def test_the_peer_charges_the_budgets_of_the_catalog(clusters: Federation) -> No
     hostname = catalog(clusters, "poor", FAR, budget={"day": 300}, llm={"output": 100})
     near, far = clusters.gateways.values()
     for number, gateway in enumerate((near, far, near)):
-        answer = gateway.ask(hostname, CHAT, "POST", body=b"{}")
+        answer = gateway.request(hostname, CHAT, "POST", body=b"{}")
         told = json.loads(answer.body)
         assert told["call"] == {"cache_salt": told["salt"], "model": "m", "max_tokens": 100}
-        assert left_of(answer, "caller-day") == 300 - number * USED - 164
+        assert remaining_budget(answer, "caller-day") == 300 - number * USED - 164
     for cap in (86, 36):
-        answer = near.ask(hostname, CHAT, "POST", body=b"{}")
+        answer = near.request(hostname, CHAT, "POST", body=b"{}")
         assert json.loads(answer.body)["call"]["max_tokens"] == cap
-    refused = near.ask(hostname, CHAT, "POST", body=b"{}")
+    refused = near.request(hostname, CHAT, "POST", body=b"{}")
     assert (refused.status, json.loads(refused.body)["error"]["code"]) == (429, "rate_limited")
 
 
 def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> None:
     """14.14: the gateway that added the cap also corrects it."""
     hostname = catalog(clusters, "verbose", FAR, llm={"output": 2 * MAX_OUTPUT})
-    answer = clusters.gateways["c1"].ask(hostname, CHAT, "POST", body=b"{}")
+    answer = clusters.gateways["c1"].request(hostname, CHAT, "POST", body=b"{}")
     assert json.loads(answer.body)["call"]["max_tokens"] == MAX_OUTPUT
 
 
@@ -108,6 +108,6 @@ def test_a_deployment_drops_out_that_no_cluster_serves(clusters: Federation) -> 
     gone, near = {"id": "gone", "app": "nobody", "weight": 1_000}, clusters.gateways["c1"]
     hostname = catalog(clusters, "halved", gone, FAR)
     for _ in range(30):
-        assert json.loads(near.ask(hostname, CHAT, "POST", body=b"{}").body)["deployment"] == "far"
-    refused = near.ask(catalog(clusters, "empty", gone), CHAT, "POST", body=b"{}")
+        assert json.loads(near.request(hostname, CHAT, "POST", body=b"{}").body)["deployment"] == "far"
+    refused = near.request(catalog(clusters, "empty", gone), CHAT, "POST", body=b"{}")
     assert (refused.status, json.loads(refused.body)["error"]["code"]) == (503, "no_capacity")

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.api.services import reason
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, seed_file
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Connection
 
@@ -66,19 +66,19 @@ def register(gateway: Gateway, app: str, catalog: dict[str, Any], **members: Any
     assert status in (200, 201), answer
 
 
-def call(gateway: Gateway, body: object, *fields: str, path: str = CHAT) -> Answer:
+def call(gateway: Gateway, body: object, *fields: str, path: str = CHAT) -> RawResponse:
     """Send a call to the first catalog."""
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
-    return gateway.ask(ACME, path, "POST", "Content-Type: application/json", *fields, body=data)
+    return gateway.request(ACME, path, "POST", "Content-Type: application/json", *fields, body=data)
 
 
 def test_models_are_listed_whether_hosts_are_up_or_not(gateway: Gateway) -> None:
     """13.16: the list uses the OpenAI format, and each model is also available at its own path."""
-    found = json.loads(gateway.ask(ACME, "/v1/models").body)
+    found = json.loads(gateway.request(ACME, "/v1/models").body)
     assert [model["id"] for model in found["data"]] == ["acme/own", "gone", "llama-3"]
     for path in ("/v1/models/acme/own", "/v1/models/acme%2Fown"):
-        assert json.loads(gateway.ask(ACME, path).body) == found["data"][0]
-    assert reason(gateway.ask(ACME, "/v1/models/secret")) == "model_not_found"
+        assert json.loads(gateway.request(ACME, path).body) == found["data"][0]
+    assert reason(gateway.request(ACME, "/v1/models/secret")) == "model_not_found"
 
 
 def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, Host]) -> None:
@@ -124,9 +124,9 @@ def test_another_tenants_model_reads_like_none(gateway: Gateway) -> None:
         answer = call(gateway, {"model": name})
         body = json.loads(answer.body)
         request_id = body["error"].pop("request_id")
-        assert answer.one("x-request-id") == request_id
+        assert answer.header("x-request-id") == request_id
         # The remaining rate limit is always lower for the second request, so ignore those headers.
-        fields = [(name, value) for name, value in answer.fields if b"imit" not in name]
+        fields = [(name, value) for name, value in answer.headers if b"imit" not in name]
         told.append((answer.status, body, [one for one in fields if one[0] not in VARYING]))
     assert told[0] == told[1]
 
@@ -144,10 +144,10 @@ def test_inside_the_platform_no_key_is_asked_for(gateway: Gateway) -> None:
     """13.14: on `listen.private`, the hostname still determines the tenant."""
     body = b'{"model":"secret"}'
     head = f"POST {CHAT} HTTP/1.1\r\nHost: {GLOBEX}\r\nContent-Length: {len(body)}\r\n\r\n"
-    assert gateway.ask(GLOBEX, CHAT, "POST", body=body).status == 401
+    assert gateway.request(GLOBEX, CHAT, "POST", body=body).status == 401
     with Downstream(("127.0.0.1", PORT)) as client:
         client.send(head.encode(), body)
-        assert json.loads(client.answer("POST").body)["deployment"] == "stable"
+        assert json.loads(client.read_response("POST").body)["deployment"] == "stable"
 
 
 def test_explain_tells_the_deployment(gateway: Gateway) -> None:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from tests.support.gateway import Gateway, Host, MakeHost, wait_until
-from tests.support.raw_http import BadAnswer
+from tests.support.raw_http import InvalidResponse
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
 CLIENTS = 8
@@ -57,7 +57,7 @@ def one_client(gateway: Gateway, host: Host, seed: int) -> None:
     dice = random.Random(seed)
     for number in range(ROUNDS):
         with (
-            contextlib.suppress(OSError, BadAnswer),
+            contextlib.suppress(OSError, InvalidResponse),
             gateway.downstream(timeout=0.3 + dice.random()) as client,
         ):
             kind = dice.randrange(4)
@@ -73,7 +73,7 @@ def one_client(gateway: Gateway, host: Host, seed: int) -> None:
                 client.send(head.encode()[: dice.randrange(len(head))])
             if dice.random() < 0.7:
                 client.socket.settimeout(0.2)
-                client.answer("POST")
+                client.read_response("POST")
             if dice.random() < 0.5:
                 client.reset()
 
@@ -88,14 +88,14 @@ def test_nothing_stays(gateway: Gateway, make_host: MakeHost) -> None:
     with ThreadPoolExecutor(CLIENTS) as pool:
         for client in [pool.submit(one_client, gateway, host, seed) for seed in range(CLIENTS)]:
             client.result()
-    wait_until(lambda: traffic(gateway)["in_flight"] == 0, what=lambda: traffic(gateway))
-    wait_until(lambda: traffic(gateway)["connections"] == 0, what=lambda: traffic(gateway))
+    wait_until(lambda: traffic(gateway)["in_flight"] == 0, description=lambda: traffic(gateway))
+    wait_until(lambda: traffic(gateway)["connections"] == 0, description=lambda: traffic(gateway))
     for ended in (host, *others):
         ended.stop()
     # Pooled upstream connections are closed when their hosts stop.
     wait_until(
-        lambda: files(gateway) <= before + 2, what=lambda: f"{before} files, now {files(gateway)}"
+        lambda: files(gateway) <= before + 2, description=lambda: f"{before} files, now {files(gateway)}"
     )
     calm = make_host()
-    assert gateway.ask(calm.hostname).status == 200
+    assert gateway.request(calm.hostname).status == 200
     assert "Traceback" not in gateway.log()

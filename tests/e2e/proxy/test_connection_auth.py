@@ -35,7 +35,7 @@ def server() -> Iterator[Upstream]:
 
 
 def assert_no_leak(platform: Platform, hostname: str) -> None:
-    ask = platform.gateway.ask
+    ask = platform.gateway.request
     for value in ("NTLM YW5uYQ==", "negotiate\tYW5uYQ==", "Basic YTpi, Kerberos YW5uYQ=="):
         assert ask(hostname).status == 401  # leaves a connection in each pool
         assert ask(hostname, "/", "GET", f"authorization: {value}").status == 200
@@ -90,7 +90,7 @@ def test_an_http2_app_does_not_get_the_credential(platform: Platform) -> None:
     try:
         with Sidecar(cluster, cluster.new_host_id(), [app], port, http2=True):
             for sent, seen in (("NTLM YW5uYQ==", b"none"), ("Basic YTpi", b"Basic YTpi")):
-                answer = platform.gateway.ask(
+                answer = platform.gateway.request(
                     f"{app}.{BASE_DOMAIN}",
                     "/test/Who",
                     "POST",

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, answering, each
 
 PAGE = "https://page.example"
@@ -37,15 +37,15 @@ def shared(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         yield gateway
 
 
-def fields(answer: Answer) -> dict[str, str]:
+def fields(answer: RawResponse) -> dict[str, str]:
     """Return the Access-Control-* and Vary headers by lowercase name. Each must occur only once."""
-    names = {name.decode().lower() for name, _ in answer.fields}
-    return {n: answer.one(n) for n in names if n.startswith("access-control-") or n == "vary"}
+    names = {name.decode().lower() for name, _ in answer.headers}
+    return {n: answer.header(n) for n in names if n.startswith("access-control-") or n == "vary"}
 
 
-def answered(gateway: Gateway, host: Host, *lines: str, method: str = "GET") -> Answer:
+def answered(gateway: Gateway, host: Host, *lines: str, method: str = "GET") -> RawResponse:
     """Send one request with the given header lines and return the response."""
-    return gateway.ask(host.hostname, "/", method, *lines)
+    return gateway.request(host.hostname, "/", method, *lines)
 
 
 # ---- preflights ----
@@ -64,8 +64,8 @@ def test_preflight(shared: PolicyGateway, make_host: MakeHost) -> None:
         "access-control-max-age": "600",
         "vary": "Origin",
     }
-    assert answer.one("x-request-id")
-    assert answer.one("date")
+    assert answer.header("x-request-id")
+    assert answer.header("date")
     assert host.upstream.requests == []
 
 
@@ -112,7 +112,7 @@ def test_other_options(shared: PolicyGateway, make_host: MakeHost, lines: tuple[
         answering(b"HTTP/1.1 200 OK\r\nAllow: GET\r\nContent-Length: 0\r\n\r\n"), LISTED
     )
     answer = answered(shared, host, *lines, method="OPTIONS")
-    assert (answer.status, answer.one("allow")) == (200, "GET")
+    assert (answer.status, answer.header("allow")) == (200, "GET")
     (request,) = host.upstream.requests
     assert [line for line in lines if line.encode() not in request.head] == [
         line for line in lines if "_" in line
@@ -145,11 +145,11 @@ def test_preflight_and_the_connection(shared: PolicyGateway, make_host: MakeHost
     smuggled = f"GET /smuggled HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n"
     with shared.downstream() as client:
         client.send(f"{head}\r\n".encode() * 2)
-        assert [client.answer("OPTIONS").status for _ in range(2)] == [204, 204]
+        assert [client.read_response("OPTIONS").status for _ in range(2)] == [204, 204]
         client.send(f"{head}Content-Length: {len(smuggled)}\r\n\r\n{smuggled}".encode())
-        assert client.answer("OPTIONS").status == 204
+        assert client.read_response("OPTIONS").status == 204
         client.send(f"GET /after HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
     assert [request.raw_target for request in host.upstream.requests] == [b"/after"]
 
 
@@ -163,12 +163,12 @@ def test_preflights_are_free(shared: PolicyGateway, make_host: MakeHost) -> None
         for _ in range(3):
             preflight = answered(shared, host, origin, *ASK, method="OPTIONS")
             assert preflight.status == 204
-            assert preflight.one("x-ratelimit-limit") == "2"
-            assert preflight.one("x-ratelimit-remaining") == left
+            assert preflight.header("x-ratelimit-limit") == "2"
+            assert preflight.header("x-ratelimit-remaining") == left
         answer = answered(shared, host, origin)
         assert answer.status == expected
         assert fields(answer)["access-control-allow-origin"] == PAGE
-    assert answer.one("retry-after")
+    assert answer.header("retry-after")
     assert len(host.upstream.requests) == 2
 
 
@@ -178,7 +178,7 @@ def test_preflights_are_logged(shared: PolicyGateway, make_host: MakeHost) -> No
     log = Path(shared.config.read_text().partition('access = "')[2].partition('"')[0])
     lines = ("X-Request-Id: logged-preflight", "User-Agent: tests", f"Origin: {PAGE}", *ASK)
     answered(shared, host, *lines, method="OPTIONS")
-    wait_until(lambda: "logged-preflight" in log.read_text(), what="the line in the log")
+    wait_until(lambda: "logged-preflight" in log.read_text(), description="the line in the log")
     (line,) = [line for line in log.read_text().splitlines() if "logged-preflight" in line]
     entry = json.loads(line)
     assert (entry["method"], entry["status"], entry["app_id"]) == ("OPTIONS", 204, LISTED)
@@ -260,7 +260,7 @@ def test_interim_and_upgrade(shared: PolicyGateway, make_host: MakeHost) -> None
         answer = client.final_head()
     (interim,) = answer.interim
     assert fields(interim) == {"vary": "Accept"}
-    assert interim.one("link") == "</a>"
+    assert interim.header("link") == "</a>"
     assert answer.status == 101
     assert fields(answer)["access-control-allow-origin"] == PAGE
     assert fields(answer)["vary"] == "Accept, Origin"
@@ -277,7 +277,7 @@ def test_r45_our_own_errors(shared: PolicyGateway, make_host: MakeHost) -> None:
     assert found["vary"] == "Origin"
     assert "X-Smartgw-Request-Sent" in found["access-control-expose-headers"]
     assert fields(answered(shared, host, f"Origin: {OTHER}")) == {"vary": "Origin"}
-    assert fields(shared.ask(f"nobody.{BASE_DOMAIN}", "/", "GET", f"Origin: {PAGE}")) == {
+    assert fields(shared.request(f"nobody.{BASE_DOMAIN}", "/", "GET", f"Origin: {PAGE}")) == {
         "vary": "Origin"
     }
 
@@ -308,5 +308,5 @@ def test_our_errors_for_cors_passthrough(shared: PolicyGateway, make_host: MakeH
     for app, allowed in ((OWN, ""), (OWN_LISTED, PAGE)):
         answer = answered(shared, make_host(broken, app), f"Origin: {PAGE}")
         assert answer.status == 502
-        assert answer.one("access-control-allow-origin") == allowed
-        assert answer.one("vary") == "Origin"
+        assert answer.header("access-control-allow-origin") == allowed
+        assert answer.header("vary") == "Origin"

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.api.services import reason
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Connection, Script
 
@@ -43,12 +43,12 @@ def gateway() -> Iterator[Gateway]:
         cluster.stop()
 
 
-def ask(target: str, hostname: str, *fields: str) -> Answer:
+def ask(target: str, hostname: str, *fields: str) -> RawResponse:
     """Send a request from the edge proxy's address."""
     with Downstream(("127.0.0.1", PORT), source=EDGE) as client:
         lines = [f"GET {target} HTTP/1.1", f"Host: {hostname}", *fields]
         client.send("\r\n".join(lines).encode(), b"\r\n\r\n")
-        return client.answer("GET")
+        return client.read_response("GET")
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_only_the_edge_may_connect(gateway: Gateway) -> None:
     """15.16: other addresses get no response, and other listeners ignore the edge headers."""
     with Downstream(("127.0.0.1", PORT)) as client:
         client.send(f"GET /proxy/ HTTP/1.1\r\nHost: blog.{BASE_DOMAIN}\r\n\r\n".encode())
-        assert client.rest() == b""
+        assert client.read_to_end() == b""
     assert reason(ask("/a", f"blog.{BASE_DOMAIN}")) == "app_not_specified"
-    answer = gateway.ask(f"blog.{BASE_DOMAIN}", "/proxy/a", "GET", "X-Gateway-ID: shop")
+    answer = gateway.request(f"blog.{BASE_DOMAIN}", "/proxy/a", "GET", "X-Gateway-ID: shop")
     assert answer.body == b"blog /proxy/a X-Gateway-ID X-Request-Id"

@@ -84,8 +84,8 @@ def test_a_write_whose_owner_is_away_goes_nowhere_else(
     three.wires["c2"].set(mode)
     answer = three.ask("c1", app, "/w", method, body=b"x" * 100)
     assert answer.status == AWAY[mode]
-    assert answer.one("x-smartgw-request-sent") == "none"
-    assert answer.one("x-failover-cluster") == ""
+    assert answer.header("x-smartgw-request-sent") == "none"
+    assert answer.header("x-failover-cluster") == ""
     assert [arrived(host, "/w") for host in hosts.values()] == [0, 0, 0]
 
 
@@ -103,7 +103,7 @@ def test_a_write_that_left_and_was_not_answered_goes_nowhere_else(
     with three.sooner(LATER):
         answer = three.ask("c1", app, "/w", "POST", body=b"x" * 100)
     assert answer.status == status
-    assert answer.one("x-smartgw-request-sent") == "full"
+    assert answer.header("x-smartgw-request-sent") == "full"
     assert [arrived(host, "/w") for host in hosts.values()] == [0, 1, 0]
 
 
@@ -127,7 +127,7 @@ def test_a_write_that_failed_here_goes_nowhere_else(
     if script is None:
         host.upstream.kill()
     answer = three.ask("c1", app, "/w", method, body=b"x" * 100)
-    assert (answer.status, answer.one("x-smartgw-request-sent")) == (status, sent)
+    assert (answer.status, answer.header("x-smartgw-request-sent")) == (status, sent)
     assert arrived(host, "/w") == (script is not None)
     assert [arrived(other, "/w") for other in others.values()] == [0, 0]
 
@@ -152,8 +152,8 @@ def test_a_write_that_failed_at_the_owners_host_goes_nowhere_else(
     if script is None:
         host.upstream.kill()
     answer = three.ask("c1", app, "/w", method, body=b"x" * 100)
-    assert (answer.status, answer.one("x-smartgw-request-sent")) == (status, sent)
-    assert answer.one("x-smartgw-answer") == ""
+    assert (answer.status, answer.header("x-smartgw-request-sent")) == (status, sent)
+    assert answer.header("x-smartgw-answer") == ""
     assert arrived(host, "/w") == (script is not None)
     assert [arrived(other, "/w") for other in others.values()] == [0, 0]
 
@@ -180,8 +180,8 @@ def test_a_read_that_nobody_serves_here_goes_to_a_peer(three: Wired, how: str, m
     first = order(three, app)[0]
     with three.sooner(0) if how == "frozen" else contextlib.nullcontext():
         answer = three.ask("c1", app, "/r", method)
-    assert (answer.status, answer.one("x-host-of")) == (200, first)
-    assert answer.one("x-failover-cluster") == first
+    assert (answer.status, answer.header("x-host-of")) == (200, first)
+    assert answer.header("x-failover-cluster") == first
 
 
 def test_an_owner_whose_app_has_ended(three: Wired) -> None:
@@ -190,24 +190,24 @@ def test_an_owner_whose_app_has_ended(three: Wired) -> None:
     upstream = Upstream(answering_as("c2"))
     others = three.hosts_of(app, "c1")
     with Sidecar(owner, owner.new_host_id(), [app], upstream.port, raw=False) as sidecar:
-        assert three.ask("c1", app).one("x-host-of") == "c2"
+        assert three.ask("c1", app).header("x-host-of") == "c2"
         upstream.kill()
         gateway = three.gateways["c2"]
         for told in (False, True):
             if told:
-                wait_until(lambda: gateway.state(sidecar.host_id) == "unhealthy", what="the end")
+                wait_until(lambda: gateway.state(sidecar.host_id) == "unhealthy", description="the end")
                 assert gateway.reason(sidecar.host_id) == "app_unreachable"
                 wait_until(lambda: three.ask("c2", app, "/w", "POST").status == 503)
             for at in ("c1", "c2"):
                 answer = three.ask(at, app, "/r")
-                assert (answer.status, answer.one("x-failover-cluster")) == (200, "c1")
+                assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
                 answer = three.ask(at, app, "/w", "POST", body=b"x")
                 # Until the gateway is notified, the request may find either a host without an app
                 # or no host.
                 assert answer.status in ((503,) if told else (502, 503))
-                assert answer.one("x-smartgw-request-sent") == "none"
+                assert answer.header("x-smartgw-request-sent") == "none"
         upstream.listen()
-        wait_until(lambda: three.ask("c1", app).one("x-host-of") == "c2", what="the app's return")
+        wait_until(lambda: three.ask("c1", app).header("x-host-of") == "c2", description="the app's return")
     assert arrived(others["c1"], "/w") == 0
     upstream.close()
 
@@ -222,8 +222,8 @@ def test_a_read_whose_owner_is_away_is_served_here(three: Wired, mode: str, meth
     hosts = three.hosts_of(app)
     three.wires["c2"].set(mode)
     answer = three.ask("c1", app, "/r", method)
-    assert (answer.status, answer.one("x-host-of")) == (200, "c1")
-    assert answer.one("x-failover-cluster") == "c1"
+    assert (answer.status, answer.header("x-host-of")) == (200, "c1")
+    assert answer.header("x-failover-cluster") == "c1"
     assert arrived(hosts["c3"], "/r") == 0
 
 
@@ -232,10 +232,10 @@ def test_a_read_that_broke_off_at_the_owner_is_served_here(three: Wired, mode: s
     """5, row 3: the peer connection breaks or stalls during the request."""
     app = three.app("c2")
     three.hosts_of(app)
-    assert three.ask("c1", app, "/warm").one("x-host-of") == "c2"
+    assert three.ask("c1", app, "/warm").header("x-host-of") == "c2"
     three.wires["c2"].set(mode)
     answer = three.ask("c1", app, "/r")
-    assert (answer.status, answer.one("x-host-of")) == (200, "c1")
+    assert (answer.status, answer.header("x-host-of")) == (200, "c1")
 
 
 def test_without_an_instance_here_the_other_peers_serve(three: Wired) -> None:
@@ -246,8 +246,8 @@ def test_without_an_instance_here_the_other_peers_serve(three: Wired) -> None:
     three.leaves(gone)
     three.wires["c2"].set("refuse")
     answer = three.ask("c1", app, "/r")
-    assert (answer.status, answer.one("x-host-of")) == (200, "c3")
-    assert answer.one("x-failover-cluster") == "c3"
+    assert (answer.status, answer.header("x-host-of")) == (200, "c3")
+    assert answer.header("x-failover-cluster") == "c3"
 
 
 @pytest.mark.parametrize("how", ["refused", "reset", "unknown"])
@@ -260,8 +260,8 @@ def test_an_owner_without_a_working_host_counts_as_unreachable(three: Wired, how
         if how == "refused":
             host.upstream.kill()
     answer = three.ask("c1", app, "/r")
-    assert (answer.status, answer.one("x-host-of")) == (200, "c1")
-    assert answer.one("x-failover-cluster") == "c1"
+    assert (answer.status, answer.header("x-host-of")) == (200, "c1")
+    assert answer.header("x-failover-cluster") == "c1"
 
 
 @pytest.mark.parametrize("at", ["c1", "c2"])
@@ -275,7 +275,7 @@ def test_an_owner_without_a_host_is_named(three: Wired, at: str, method: str, ac
     assert answer.status == 503
     said = "cluster c2 owns this app and has no healthy host for it"
     assert said in answer.body.decode()
-    assert answer.one("proxy-status").endswith(f'error=destination_unavailable; details="{said}"')
+    assert answer.header("proxy-status").endswith(f'error=destination_unavailable; details="{said}"')
 
 
 def test_an_owner_that_is_set_aside_is_not_said_to_have_no_host(three: Wired) -> None:
@@ -315,8 +315,8 @@ def test_what_the_owner_answers_is_returned_as_it_is(
     other = three.hosts_of(app, "c1")["c1"]
     answer = three.ask("c1", app, "/r", method)
     assert answer.head.startswith(f"HTTP/1.1 {status}".encode())
-    assert answer.one("location") == "http://elsewhere.example/"
-    assert answer.one("x-failover-cluster") == ""
+    assert answer.header("location") == "http://elsewhere.example/"
+    assert answer.header("x-failover-cluster") == ""
     assert arrived(other, "/r") == 0
 
 
@@ -330,7 +330,7 @@ def test_what_a_failover_peer_answers_is_returned_as_it_is(three: Wired, status:
     other = three.hosts_of(app, second)[second]
     answer = three.ask("c1", app, "/r")
     assert answer.head.startswith(f"HTTP/1.1 {status}".encode())
-    assert answer.one("x-failover-cluster") == first
+    assert answer.header("x-failover-cluster") == first
     assert arrived(other, "/r") == 0
 
 
@@ -346,8 +346,8 @@ def test_a_failover_peer_that_answers_500_is_skipped(three: Wired, status: str) 
     bad = three.host(first, app, answering_as(first, status))
     three.hosts_of(app, second)
     answer = three.ask("c1", app, "/r")
-    assert (answer.status, answer.one("x-host-of")) == (200, second)
-    assert answer.one("x-failover-cluster") == second
+    assert (answer.status, answer.header("x-host-of")) == (200, second)
+    assert answer.header("x-failover-cluster") == second
     assert arrived(bad, "/r") == 1
 
 
@@ -362,7 +362,7 @@ def test_500_of_the_owners_app_is_its_answer(three: Wired, status: str, method: 
     others = three.hosts_of(app, "c1", "c3")
     answer = three.ask("c1", app, "/r", method)
     assert answer.head.startswith(f"HTTP/1.1 {status}".encode())
-    assert (answer.body, answer.one("x-failover-cluster")) == (b"c2", "")
+    assert (answer.body, answer.header("x-failover-cluster")) == (b"c2", "")
     assert [arrived(other, "/r") for other in others.values()] == [0, 0]
 
 
@@ -379,7 +379,7 @@ def test_500_of_the_local_app_is_its_answer(three: Wired, method: str) -> None:
     three.host("c1", theirs, answering_as("c1", "500 Oops"))
     other = three.hosts_of(theirs, "c3")["c3"]
     answer = three.ask("c1", theirs, "/r")
-    assert (answer.status, answer.one("x-failover-cluster")) == (500, "c1")
+    assert (answer.status, answer.header("x-failover-cluster")) == (500, "c1")
     assert arrived(other, "/r") == 0
 
 
@@ -405,7 +405,7 @@ def test_when_nobody_is_left_the_first_failure_is_the_answer(
         three.wires[peer].set("refuse")
     answer = three.ask("c1", app, "/r")
     assert answer.status == status
-    assert answer.one("x-failover-cluster") == ""
+    assert answer.header("x-failover-cluster") == ""
 
 
 def test_when_every_failover_peer_answers_500_the_first_failure_is_the_answer(
@@ -417,7 +417,7 @@ def test_when_every_failover_peer_answers_500_the_first_failure_is_the_answer(
     for peer in ("c2", "c3"):
         three.host(peer, app, answering_as(peer, "500 Oops"))
     answer = three.ask("c1", app, "/r")
-    assert (answer.status, answer.one("x-failover-cluster")) == (502, "")
+    assert (answer.status, answer.header("x-failover-cluster")) == (502, "")
 
 
 def test_past_the_deadline_nobody_is_asked(three: Wired) -> None:

@@ -53,7 +53,7 @@ class Pool:
         """Complete the app's oldest request."""
         one = next(one for one in self.lent if one.app_id == app)
         self.lent.remove(one)
-        self.shares.take_back(one)
+        self.shares.release(one)
         self.serve()
 
     def free(self) -> int:
@@ -65,7 +65,7 @@ class Pool:
         if one is not None:
             self.queue.take(one)
             if 2 * len(self.lent) >= self.places:
-                self.shares.lend(one, one.tenant, one.app_id)
+                self.shares.assign(one, one.tenant, one.app_id)
             self.lent.append(one)
 
 
@@ -146,9 +146,9 @@ def asked(gateway: Gateway, app: str, free: threading.Event) -> Iterator[None]:
 
     count = 2 * PLACES
     with ThreadPoolExecutor(count) as pool:
-        answers = [pool.submit(gateway.ask, f"{app}.{BASE_DOMAIN}") for _ in range(count)]
+        answers = [pool.submit(gateway.request, f"{app}.{BASE_DOMAIN}") for _ in range(count)]
         try:
-            wait_until(lambda: in_flight() == count, what="all of them under way")
+            wait_until(lambda: in_flight() == count, description="all of them under way")
             yield
         finally:
             free.set()
@@ -173,7 +173,7 @@ def test_a_slow_app_leaves_connections_to_its_host(cluster: Cluster) -> None:
     host = cluster.host(behave(apps[0], free), apps)
     try:
         with asked(gateway, apps[0], free):
-            assert gateway.ask(f"{apps[1]}.{BASE_DOMAIN}", timeout=5).status == 200
+            assert gateway.request(f"{apps[1]}.{BASE_DOMAIN}", timeout=5).status == 200
     finally:
         host.stop()
         gateway.stop()
@@ -189,4 +189,4 @@ def test_a_slow_app_leaves_connections_to_its_cluster(tmp_path: Path) -> None:
         gateway = clusters.gateways["c1"]
         with asked(gateway, slow, free):
             hostname = clusters.hostname(other)
-            assert gateway.ask(hostname, "/", "POST", body=b"x", timeout=5).status == 200
+            assert gateway.request(hostname, "/", "POST", body=b"x", timeout=5).status == 200

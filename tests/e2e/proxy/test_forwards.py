@@ -61,7 +61,7 @@ def peers_of(three: Wired, app: str) -> list[str]:
 def logged(three: Wired, cluster: str, target: str) -> dict[str, Any]:
     """Return the cluster's access log entry for a request target."""
     file = three.folder / f"{cluster}.log"
-    wait_until(lambda: f'"uri":"{target}"' in file.read_text(), what=f"{target} logged")
+    wait_until(lambda: f'"uri":"{target}"' in file.read_text(), description=f"{target} logged")
     lines = [json.loads(line) for line in file.read_text().splitlines()]
     return next(line for line in reversed(lines) if line["uri"] == target)
 
@@ -99,7 +99,7 @@ def test_an_app_that_is_switched_off_is_asked_of_nobody(
         answer = policed.ask(at, app, "/off", method)
         assert answer.status == 503
         assert f'"reason": "app_{state}"'.encode() in answer.body
-        assert answer.one("x-failover-cluster") == answer.one("x-smartgw-answer") == ""
+        assert answer.header("x-failover-cluster") == answer.header("x-smartgw-answer") == ""
     assert arrived(here, "/off") == arrived(there, "/off") == 0
 
 
@@ -111,7 +111,7 @@ def test_switched_off_is_told_apart_from_failed(policed: Wired, state: str) -> N
     with Forwarder(policed.gateways["c2"].public, "c1", "c2").open() as peer:
         value = peer.sealed(peer.mark(app), policed.hostname(app))
         peer.send(value, policed.hostname(app))
-        told = peer.client.answer().one("x-smartgw-answer")
+        told = peer.client.read_response().header("x-smartgw-answer")
     assert told.startswith(f"failed=app_{state}; sent=none")
 
 
@@ -125,8 +125,8 @@ def test_affinity_is_the_directorys_to_switch(three: Wired) -> None:
     app = three.app("c2")
     three.hosts_of(app)
     write_list(three.file, *(three.entry(one) for one in three.urls), affinity=False)
-    wait_until(lambda: three.ask("c1", app).one("x-host-of") == "c1", what="affinity off")
-    assert three.ask("c1", app).one("x-failover-cluster") == ""
+    wait_until(lambda: three.ask("c1", app).header("x-host-of") == "c1", description="affinity off")
+    assert three.ask("c1", app).header("x-failover-cluster") == ""
     three.host("c1", three.app("c1"))
 
 
@@ -135,7 +135,7 @@ def test_failover_is_the_directorys_to_switch(three: Wired) -> None:
     app = three.app("c2")
     three.hosts_of(app)
     write_list(three.file, *(three.entry(one) for one in three.urls), failover=False)
-    wait_until(lambda: not three.followed(three.gateways["c1"])["failover"], what="failover off")
+    wait_until(lambda: not three.followed(three.gateways["c1"])["failover"], description="failover off")
     three.wires["c2"].set("refuse")
     assert three.ask("c1", app).status == 502
 
@@ -152,11 +152,11 @@ def test_without_clusters_every_app_is_served_here(three: Wired) -> None:
         # Another gateway may load the directory first. In that case c1's forward fails and c1 falls
         # back to its local instance.
         answer = three.ask("c1", app)
-        return (answer.one("x-host-of"), answer.one("x-failover-cluster")) == ("c1", "")
+        return (answer.header("x-host-of"), answer.header("x-failover-cluster")) == ("c1", "")
 
-    wait_until(is_served_here, what="no owner")
+    wait_until(is_served_here, description="no owner")
     answer = three.ask("c1", app, "/w", "POST")
-    assert (answer.status, answer.one("x-host-of")) == (200, "c1")
+    assert (answer.status, answer.header("x-host-of")) == (200, "c1")
 
 
 def test_a_cluster_that_is_not_listed_writes_nothing(three: Wired) -> None:
@@ -168,17 +168,17 @@ def test_a_cluster_that_is_not_listed_writes_nothing(three: Wired) -> None:
     assert three.ask("c3", app).status == 200  # opens a peer connection
     three.follow("c3")
     answer = three.ask("c3", app, "/r")
-    assert (answer.status, answer.one("x-failover-cluster")) == (200, "c3")
+    assert (answer.status, answer.header("x-failover-cluster")) == (200, "c3")
     answer = three.ask("c3", app, "/w", "POST")
-    assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "none")
+    assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "none")
     assert [arrived(host, "/w") for host in hosts.values()] == [0, 0, 0]
 
 
 def test_the_gateways_own_hostnames_are_forwarded_nowhere(three: Wired) -> None:
     """3.1: each gateway answers requests for its own hostnames, in every cluster."""
-    answer = three.gateways["c1"].ask("127.0.0.1", "/api/v3/discovery/clusters")
-    assert answer.one("x-failover-cluster") == ""
-    assert three.gateways["c1"].ask("nobody.example").status == 404
+    answer = three.gateways["c1"].request("127.0.0.1", "/api/v3/discovery/clusters")
+    assert answer.header("x-failover-cluster") == ""
+    assert three.gateways["c1"].request("nobody.example").status == 404
 
 
 # ---- 4.6, 5.3: clusters with different directories ----
@@ -203,7 +203,7 @@ def disagreeing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wired]:
                 lambda one=one, clusters=clusters: (  # type: ignore[misc]
                     len(made.followed(made.gateways[one])["clusters"]) == clusters
                 ),
-                what="the lists in force",
+                description="the lists in force",
             )
         yield made
 
@@ -220,8 +220,8 @@ def test_a_forward_goes_one_hop_whatever_its_receiver_thinks(
     name = "smartgw_directory_epoch_mismatches_total"
     before = [disagreeing.metric(one, name) for one in ("c1", "c2")]
     answer = disagreeing.ask("c1", app, "/hop", method)
-    assert (answer.status, answer.one("x-host-of")) == (200, "c2")
-    assert answer.one("x-smartgw-answer") == answer.one("x-failover-cluster") == ""
+    assert (answer.status, answer.header("x-host-of")) == (200, "c2")
+    assert answer.header("x-smartgw-answer") == answer.header("x-failover-cluster") == ""
     assert [arrived(host, "/hop") for host in hosts.values()] == [0, 1, 0]
     assert hosts["c2"].upstream.requests[-1].all("via") == [b"1.1 c1", b"1.1 c2"]
     after = [disagreeing.metric(one, name) for one in ("c1", "c2")]
@@ -234,7 +234,7 @@ def test_a_forward_that_cannot_be_served_is_refused_and_not_sent_on(disagreeing:
     hosts = disagreeing.hosts_of(app, "c1", "c3")
     disagreeing.host("c2", app).upstream.kill()
     answer = disagreeing.ask("c1", app, "/hop")
-    assert answer.one("x-host-of") == "c1"
+    assert answer.header("x-host-of") == "c1"
     assert [arrived(host, "/hop") for host in hosts.values()] == [1, 0]
 
 
@@ -282,13 +282,13 @@ def test_a_forwards_hostname_is_resolved_by_its_app(three: Wired) -> None:
     with Forwarder(three.gateways["c2"].public, "c1", "c2").open() as peer:
         for hostname in ("shop.example", three.hostname(app)):
             peer.send(peer.sealed(peer.mark(app), hostname, "/by-app"), hostname, "/by-app")
-            assert peer.client.answer().status == 200
+            assert peer.client.read_response().status == 200
         assert host.upstream.requests[-2].one("host") == "shop.example"
         peer.send(peer.sealed(peer.mark("nobody's"), "shop.example"), "shop.example")
-        answer = peer.client.answer()
+        answer = peer.client.read_response()
     # It must not be a 404, which could be mistaken for the app's response.
     assert answer.status == 503
-    assert answer.one("x-smartgw-answer").startswith("failed=no_upstream; sent=none")
+    assert answer.header("x-smartgw-answer").startswith("failed=no_upstream; sent=none")
 
 
 def test_a_forward_is_never_for_the_gateway_itself(three: Wired) -> None:
@@ -297,10 +297,10 @@ def test_a_forward_is_never_for_the_gateway_itself(three: Wired) -> None:
     """
     app = three.app("c2")
     host = three.hosts_of(app, "c2")["c2"]
-    assert three.gateways["c2"].ask(OWN, "/healthz").status == 200
+    assert three.gateways["c2"].request(OWN, "/healthz").status == 200
     with Forwarder(three.gateways["c2"].public, "c1", "c2").open() as peer:
         peer.send(peer.sealed(peer.mark(app), OWN, "/mine"), OWN, "/mine")
-        assert peer.client.answer().one("x-host-of") == "c2"
+        assert peer.client.read_response().header("x-host-of") == "c2"
     assert arrived(host, "/mine") == 1
 
 
@@ -309,7 +309,7 @@ def test_an_app_that_its_owner_does_not_know_is_served_here(three: Wired) -> Non
     app = next(f"late-{n}" for n in range(99) if owner_of(three, f"late-{n}") == "c2")
     three.hosts_of(app, "c1")
     answer = three.ask("c1", app, "/r")
-    assert (answer.status, answer.one("x-failover-cluster")) == (200, "c1")
+    assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
     assert three.ask("c1", app, "/r", "POST").status == 503
 
 
@@ -320,7 +320,7 @@ def test_reads_that_no_host_of_the_owner_had_are_no_retries(three: Wired) -> Non
     app = three.app("c2")
     three.hosts_of(app, "c1")
     answers = [three.ask("c1", app, f"/{number}") for number in range(300)]
-    assert {(answer.status, answer.one("x-failover-cluster")) for answer in answers} == {
+    assert {(answer.status, answer.header("x-failover-cluster")) for answer in answers} == {
         (200, "c1")
     }
 
@@ -357,11 +357,11 @@ def test_a_421_of_a_guard_is_followed_to_the_owner(three: Wired) -> None:
     refusing = three.host("c1", app, guarding("c1", "c2", ("c1", "c2", "c3")))
     owner = three.hosts_of(app, "c2")["c2"]
     three.follow("c3")
-    assert three.ask("c1", app, "/r").one("x-host-of") == "c1"
+    assert three.ask("c1", app, "/r").header("x-host-of") == "c1"
     threading.Timer(0.2, three.write).start()
     answer = three.ask("c1", app, "/w", "POST", body=b"x" * 60_000)
-    assert (answer.status, answer.one("x-host-of")) == (200, "c2")
-    assert answer.one("x-failover-cluster") == answer.one("x-smartgw-owner") == ""
+    assert (answer.status, answer.header("x-host-of")) == (200, "c2")
+    assert answer.header("x-failover-cluster") == answer.header("x-smartgw-owner") == ""
     assert [arrived(refusing, "/w"), arrived(owner, "/w")] == [1, 1]
     assert owner.upstream.requests[-1].body == b"x" * 60_000
 
@@ -374,7 +374,7 @@ def test_a_421_is_followed_by_a_cluster_that_was_alone(three: Wired) -> None:
     three.follow("c2", "c3")
     threading.Timer(0.2, three.write).start()
     answer = three.ask("c1", app, "/w", "POST", body=b"x")
-    assert (answer.status, answer.one("x-host-of")) == (200, "c2")
+    assert (answer.status, answer.header("x-host-of")) == (200, "c2")
     assert [arrived(refusing, "/w"), arrived(owner, "/w")] == [1, 1]
 
 
@@ -429,7 +429,7 @@ def test_a_421_that_nothing_follows_from_is_503(three: Wired) -> None:
     answer = three.ask("c1", app, "/w", "POST", body=b"x")
     assert answer.status == 503
     assert b"owner_mismatch" in answer.body
-    assert answer.one("x-smartgw-owner") == ""
+    assert answer.header("x-smartgw-owner") == ""
     assert [arrived(refusing, "/w"), arrived(other, "/w")] == [1, 0]
 
 
@@ -474,8 +474,8 @@ def test_nobody_else_names_the_cluster(three: Wired) -> None:
     ours = ("X-Failover-Cluster: evil", "X-Smartgw-Answer: failed=no_upstream; sent=none")
     host = three.host("c2", app, answering_as("c2", "200 OK", *ours))
     answer = three.ask("c1", app, "/r", fields=ours)
-    assert (answer.status, answer.one("x-host-of")) == (200, "c2")
-    assert answer.one("x-failover-cluster") == answer.one("x-smartgw-answer") == ""
+    assert (answer.status, answer.header("x-host-of")) == (200, "c2")
+    assert answer.header("x-failover-cluster") == answer.header("x-smartgw-answer") == ""
     request = host.upstream.requests[-1]
     assert request.one("x-failover-cluster") == request.one("x-smartgw-answer") == ""
 
@@ -509,8 +509,8 @@ def test_a_read_with_a_body_in_memory_fails_over_whole(three: Wired, framing: st
                 part = body[start : start + 1_000]
                 client.send(b"%x\r\n%b\r\n" % (len(part), part))
             client.send(b"0\r\nX-T: 1\r\n\r\n")
-        answer = client.answer()
-    assert (answer.status, answer.one("x-failover-cluster")) == (200, first)
+        answer = client.read_response()
+    assert (answer.status, answer.header("x-failover-cluster")) == (200, first)
     assert arrived(here, "/b") == 1
     assert there.upstream.requests[-1].body == body
     if framing == "chunked":
@@ -553,7 +553,7 @@ def test_a_read_in_the_middle_of_its_body_is_not_sent_again(three: Wired, then: 
     with three.sooner(LATER), three.gateways["c1"].downstream() as client:
         head = f"GET /b HTTP/1.1\r\nHost: {hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
         client.send(head.encode(), b"5\r\nhello\r\n")
-        answer = client.answer()
+        answer = client.read_response()
     assert answer.status == (504 if then == "hang" else 502)
     if then == "hang":
         # No failover was possible, so the attempt was given the full deadline.
@@ -610,9 +610,9 @@ def test_a_websocket_fails_over_until_it_is_one(three: Wired) -> None:
     three.wires["c2"].set("refuse")
     with three.gateways["c1"].downstream() as client:
         client.send(HANDSHAKE.format(hostname=three.hostname(app)).encode())
-        answer = client.answer()
-        assert (answer.status, answer.one("x-failover-cluster")) == (101, "c1")
-        assert client.take(4) == b"\x81\x02hi"
+        answer = client.read_response()
+        assert (answer.status, answer.header("x-failover-cluster")) == (101, "c1")
+        assert client.read_exactly(4) == b"\x81\x02hi"
         assert client.closed()
     assert [arrived(here, "/ws"), arrived(there, "/ws")] == [1, 0]
 
@@ -633,7 +633,7 @@ def test_a_write_ends_at_its_deadline_whenever_its_body_came(three: Wired, mode:
         time.sleep(0.3)
         with three.sooner(LATER):
             client.send(b"def")
-            assert client.answer().status == 504
+            assert client.read_response().status == 504
 
 
 def test_a_host_that_is_out_of_choice_gets_nothing_from_before(three: Wired) -> None:
@@ -649,7 +649,7 @@ def test_a_host_that_is_out_of_choice_gets_nothing_from_before(three: Wired) -> 
         drained = three.gateways["c1"].internal("/api/v3/drain", "POST", {"host": host.host_id})
         assert drained[0] == 200
         three.wires["c2"].set("reset")
-        assert client.answer().status in (502, 503)
+        assert client.read_response().status in (502, 503)
     assert arrived(host, "/r") == 0
 
 
@@ -663,7 +663,7 @@ def test_hosts_whose_syn_is_dropped_leave_time_for_peers(three: Wired) -> None:
     three.hosts_of(app, first)
     with three.sooner(0):
         answer = three.ask("c1", app, "/r")
-    assert (answer.status, answer.one("x-failover-cluster")) == (200, first)
+    assert (answer.status, answer.header("x-failover-cluster")) == (200, first)
     for sock in sockets:
         sock.close()
 
@@ -721,7 +721,7 @@ def test_a_peer_that_accepts_and_says_nothing_is_set_aside(three: Wired) -> None
     # Writes also fail fast, except for a few that try the peer because they cannot fail over.
     assert ask("/write", "POST", 40)[502, 0] >= 25
     wait_until(
-        lambda: three.metric("c1", "smartgw_requests_in_flight") == 0, what="nothing pending"
+        lambda: three.metric("c1", "smartgw_requests_in_flight") == 0, description="nothing pending"
     )
 
 
@@ -772,6 +772,6 @@ def test_forwarded_answers_carry_the_serving_clusters_numbers(three: Wired) -> N
     """
     app = three.app("c2")
     three.hosts_of(app)
-    left = [int(three.ask(at, app).one("x-ratelimit-remaining")) for at in ("c2", "c1", "c2")]
+    left = [int(three.ask(at, app).header("x-ratelimit-remaining")) for at in ("c2", "c1", "c2")]
     assert left == [999_999, 999_998, 999_997]
-    assert len(three.ask("c1", app).all("ratelimit")) == 1
+    assert len(three.ask("c1", app).header_values("ratelimit")) == 1

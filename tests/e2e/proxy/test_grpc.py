@@ -18,7 +18,7 @@ import h2.events
 import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, Sidecar, wait_until
-from tests.support.http2_hosts import HostSide
+from tests.support.http2_hosts import Http2HostConnection
 from tests.support.servers import PATIENCE, free_port
 from tests.support.tls import authority, write_certificate
 from tests.support.upstreams import Connection, Request, Upstream, each
@@ -86,14 +86,14 @@ class DialingSidecar(Sidecar):
     def command(self) -> list[str]:
         return [
             *(sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{self.to_port}"),
-            *("--tunnel", f"http://127.0.0.1:{self.gateway.port}", *self.how),
+            *("--tunnel", f"http://127.0.0.1:{self.gateway.port}", *self.mode_flags),
             *("--host-id", self.host_id, "--key", str(self.key), "--app", *self.apps),
         ]
 
     def ready(self) -> bool:
         if self.gateway.state(self.host_id) != "healthy":
             return False
-        self.gateway.in_table()
+        self.gateway.wait_for_routing_table()
         return True
 
 
@@ -222,14 +222,14 @@ def test_grpc_web_over_http1(site: Site, text: bool) -> None:
 
     def call(method: str, message: bytes) -> bytes:
         body = len(message).to_bytes(5) + message
-        answer = site.gateway.ask(
+        answer = site.gateway.request(
             site.hostname,
             f"/t.App/{method}",
             "POST",
             f"Content-Type: {kind}+proto",
             body=base64.b64encode(body) if text else body,
         )
-        assert (answer.status, answer.one("content-type")) == (200, kind)
+        assert (answer.status, answer.header("content-type")) == (200, kind)
         parts = re.findall(rb"[^=]+=*", answer.body) if text else []
         return b"".join(map(base64.b64decode, parts)) if text else answer.body
 
@@ -258,8 +258,8 @@ def test_the_gateways_error_has_a_status_and_its_reason(site: Site) -> None:
 def test_the_gateways_error_in_grpc_web(site: Site, kind: str) -> None:
     """3.13: the status is also in the body, where cross-origin web pages can read it."""
     content_type = f"Content-Type: {kind}+proto"
-    answer = site.gateway.ask(f"nobody.{BASE_DOMAIN}", "/t.App/Echo", "POST", content_type)
-    assert (answer.status, answer.one("content-type")) == (200, kind)
+    answer = site.gateway.request(f"nobody.{BASE_DOMAIN}", "/t.App/Echo", "POST", content_type)
+    assert (answer.status, answer.header("content-type")) == (200, kind)
     body = base64.b64decode(answer.body) if kind.endswith("text") else answer.body
     assert body[:5] == b"\x80" + (len(body) - 5).to_bytes(4)
     assert body[5:].startswith(b"grpc-status: 12\r\ngrpc-message: unknown_host: ")
@@ -289,7 +289,7 @@ def test_a_failed_call_says_why(
 
     app = make_host(each(respond))
     wait_until(lambda: site.gateway.state(app.host_id) == "healthy")
-    site.gateway.in_table()
+    site.gateway.wait_for_routing_table()
     host, port = site.gateway.public
     options = (("grpc.default_authority", app.hostname),)
     with (
@@ -305,17 +305,17 @@ def test_a_tunnel_passes_on_that_the_app_refused_a_stream(site: Site, cluster: C
     """3.13: the write is retried on the app's only host."""
     streams: list[int] = []
 
-    def refuse_the_first(host: HostSide, event: Any) -> None:
+    def refuse_the_first(host: Http2HostConnection, event: Any) -> None:
         if isinstance(event, h2.events.StreamEnded):
             streams.append(event.stream_id)
             if len(streams) == 1:
                 host.h2.reset_stream(event.stream_id, h2.errors.ErrorCodes.REFUSED_STREAM)
             else:
-                host.answer(event.stream_id, b"done")
+                host.respond(event.stream_id, b"done")
         host.flush()
 
     def serve(connection: Connection) -> None:
-        host = HostSide(connection, {})
+        host = Http2HostConnection(connection, {})
         while True:
             for event in host.events():
                 refuse_the_first(host, event)
@@ -323,6 +323,6 @@ def test_a_tunnel_passes_on_that_the_app_refused_a_stream(site: Site, cluster: C
     app = Upstream(serve)
     name = cluster.new_app()
     with DialingSidecar(site.gateway, cluster.new_host_id(), name, app.port):
-        answer = site.gateway.ask(f"{name}.{BASE_DOMAIN}", "/", "POST", body=b"once")
+        answer = site.gateway.request(f"{name}.{BASE_DOMAIN}", "/", "POST", body=b"once")
     app.close()
     assert (answer.status, answer.body, len(streams)) == (200, b"done", 2)

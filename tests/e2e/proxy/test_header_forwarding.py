@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Gateway, MakeHost
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, answering, each
 
 REMOVED = (
@@ -28,17 +28,17 @@ REMOVED = (
 def forwarded(gateway: Gateway, make_host: MakeHost, *fields: str) -> Request:
     """Send a GET with the given headers and return the request that the host received."""
     host = make_host()
-    assert gateway.ask(host.hostname, "/", "GET", *fields).status == 200
+    assert gateway.request(host.hostname, "/", "GET", *fields).status == 200
     (request,) = host.upstream.requests
     return request
 
 
-def answered(gateway: Gateway, make_host: MakeHost, *lines: str) -> Answer:
+def answered(gateway: Gateway, make_host: MakeHost, *lines: str) -> RawResponse:
     """Have a host respond with the given headers and return the response that the
     client received.
     """
     raw = "\r\n".join(["HTTP/1.1 200 OK", *lines, "Content-Length: 2", "", "ok"]).encode("latin1")
-    return gateway.ask(make_host(answering(raw)).hostname)
+    return gateway.request(make_host(answering(raw)).hostname)
 
 
 def test_request_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) -> None:
@@ -87,9 +87,9 @@ def test_request_id(gateway: Gateway, make_host: MakeHost, given: str, kept: boo
     host = make_host(
         answering(b"HTTP/1.1 200 OK\r\nX-Request-Id: app\r\nContent-Length: 0\r\n\r\n")
     )
-    answer = gateway.ask(host.hostname, "/", "GET", f"X-Request-Id: {given}")
+    answer = gateway.request(host.hostname, "/", "GET", f"X-Request-Id: {given}")
     (request,) = host.upstream.requests
-    assert request.one("x-request-id") == answer.one("x-request-id")
+    assert request.one("x-request-id") == answer.header("x-request-id")
     assert (request.one("x-request-id") == given) == kept
 
 
@@ -110,7 +110,7 @@ def test_answer_fields_that_are_removed(gateway: Gateway, make_host: MakeHost) -
     )
     answer = answered(gateway, make_host, *(f"{n}: secret" for n in names), "X-Own: kept")
     assert b"secret" not in answer.head
-    assert answer.one("x-own") == "kept"
+    assert answer.header("x-own") == "kept"
 
 
 @pytest.mark.parametrize("domain", [BASE_DOMAIN, f".{BASE_DOMAIN}", BASE_DOMAIN.upper(), "test"])
@@ -120,7 +120,7 @@ def test_cookie_for_all_apps(gateway: Gateway, make_host: MakeHost, domain: str)
         gateway, make_host, f"Set-Cookie: a=1; Domain={domain}; Path=/; HttpOnly",
         f"set-cookie: b=2;domain = {domain}", f"Set-Cookie: c=3; Path=/; Domain=x.{BASE_DOMAIN}",
     )  # fmt: skip
-    cookies = [value.decode() for value in answer.all("set-cookie")]
+    cookies = [value.decode() for value in answer.header_values("set-cookie")]
     assert len(cookies) == 3
     for cookie in cookies[:2]:
         assert "domain" not in cookie.lower()
@@ -133,9 +133,9 @@ def test_bytes_of_values_pass(gateway: Gateway, make_host: MakeHost) -> None:
     """3.5: non-ASCII header values and unusual reason phrases are forwarded unchanged."""
     raw = b"HTTP/1.1 299 Sonder \xe4\r\nX-A: \xe4\xff\r\nContent-Length: 0\r\n\r\n"
     host = make_host(answering(raw))
-    answer = gateway.ask(host.hostname, "/", "GET", "X-B: \xe4\xff")
+    answer = gateway.request(host.hostname, "/", "GET", "X-B: \xe4\xff")
     assert (answer.status, answer.reason) == (299, b"Sonder \xe4")
-    assert answer.all("x-a") == [b"\xe4\xff"]
+    assert answer.header_values("x-a") == [b"\xe4\xff"]
     assert host.upstream.requests[0].all("x-b") == [b"\xe4\xff"]
 
 
@@ -152,12 +152,12 @@ def test_errors_of_ours(gateway: Gateway, accept: str, kind: str) -> None:
     """3.10: API clients get JSON and browsers get HTML, both with the reason, request id,
     Proxy-Status and no-store.
     """
-    answer = gateway.ask(f"nobody.{BASE_DOMAIN}", "/<x>", "GET", f"Accept: {accept}")
+    answer = gateway.request(f"nobody.{BASE_DOMAIN}", "/<x>", "GET", f"Accept: {accept}")
     assert answer.status == 404
-    assert answer.one("content-type").startswith(kind)
-    assert answer.one("cache-control") == "no-store"
-    assert answer.one("proxy-status").startswith("smartgw")
-    request_id = answer.one("x-request-id")
+    assert answer.header("content-type").startswith(kind)
+    assert answer.header("cache-control") == "no-store"
+    assert answer.header("proxy-status").startswith("smartgw")
+    request_id = answer.header("x-request-id")
     assert request_id.encode() in answer.body
     assert b"unknown_host" in answer.body
     assert b"<x>" not in answer.body
@@ -170,7 +170,7 @@ def test_error_to_head_has_no_body(gateway: Gateway) -> None:
     with gateway.downstream() as client:
         for _ in range(2):
             client.send(f"HEAD / HTTP/1.1\r\nHost: nobody.{BASE_DOMAIN}\r\n\r\n".encode())
-            assert client.answer("HEAD").status == 404
+            assert client.read_response("HEAD").status == 404
             assert not client.buffer
 
 
@@ -191,10 +191,10 @@ def test_answers_without_a_body(
     with gateway.downstream() as client:
         for _ in range(3):
             client.send(f"{method} / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            answer = client.answer(method)
+            answer = client.read_response(method)
             assert answer.status == int(head.split()[1])
             if b"Content-Length" in head:
-                assert answer.one("content-length") == "5"
+                assert answer.header("content-length") == "5"
     assert {r.connection for r in host.upstream.requests} != set()
     assert len({r.connection for r in host.upstream.requests}) == 1
 
@@ -207,8 +207,8 @@ def test_http_1_0_client(gateway: Gateway, make_host: MakeHost, keep: bool) -> N
     field = "Connection: keep-alive\r\n" if keep else ""
     with gateway.downstream() as client:
         client.send(f"GET / HTTP/1.0\r\nHost: {host.hostname}\r\n{field}\r\n".encode())
-        answer = client.answer()
-        assert answer.all("transfer-encoding") == []
+        answer = client.read_response()
+        assert answer.header_values("transfer-encoding") == []
         assert (answer.body, answer.complete) == (b"ok", True)
         assert client.closed()
     (request,) = host.upstream.requests
@@ -228,7 +228,7 @@ def test_http_1_0_host(gateway: Gateway, make_host: MakeHost) -> None:
     with gateway.downstream() as client:
         for _ in range(2):
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            answer = client.answer()
+            answer = client.read_response()
             assert (answer.status, answer.body, answer.framing) == (200, b"ok", "chunked")
 
 
@@ -256,4 +256,4 @@ def test_wide_cookies_of_interim_answers_and_upgrades(
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
         answer = client.final_head()
     assert (answer.status, [interim.status for interim in answer.interim]) == (101, [102])
-    assert [one.one("set-cookie") for one in (*answer.interim, answer)] == ["a=b; Path=/"] * 2
+    assert [one.header("set-cookie") for one in (*answer.interim, answer)] == ["a=b; Path=/"] * 2

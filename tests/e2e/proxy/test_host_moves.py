@@ -24,7 +24,7 @@ def closing(connection: Connection) -> None:
 
 def strict(host: Host) -> ChallengeResponder:
     """Sign challenges only for the host's current address, as contract 2.1 specifies."""
-    return Host.honest(host)
+    return Host.default_responder(host)
 
 
 def patient(host: Host) -> ChallengeResponder:
@@ -53,7 +53,7 @@ def test_no_request_fails_while_a_host_moves(
 
     def ask() -> None:
         while not over.is_set():
-            answers[gateway.ask(host.hostname).status] += 1
+            answers[gateway.request(host.hostname).status] += 1
 
     clients = [threading.Thread(target=ask) for _ in range(CLIENTS)]
     former = []

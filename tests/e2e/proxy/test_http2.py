@@ -43,12 +43,12 @@ def test_many_requests_at_once(gateway: Gateway, make_host: MakeHost) -> None:
     """3.12: each of 100 streams on one connection gets its own response."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
-        client.until(lambda: client.h2.remote_settings.max_concurrent_streams < 1 << 20)
+        client.receive_until(lambda: client.h2.remote_settings.max_concurrent_streams < 1 << 20)
         assert client.h2.remote_settings.max_concurrent_streams >= 100
         sent = {
             client.request(f"/{n}", "GET", ("cookie", "a=1"), ("cookie", "b=2")) for n in range(100)
         }
-        bodies = {client.answer(number).body.decode() for number in sent}
+        bodies = {client.read_response(number).body.decode() for number in sent}
     assert len(bodies) == 100
     assert all(request.one("cookie") == "a=1; b=2" for request in host.upstream.requests)
 
@@ -71,7 +71,7 @@ def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
         number = client.request("/", "POST", ("te", "trailers"), body=body, end=False)
         client.h2.send_headers(number, [("x-kept", "yes")], end_stream=True)
         client.flush()
-        answer = client.answer(number)
+        answer = client.read_response(number)
     assert (answer.status, bytes(answer.body), answer.trailers) == (200, b"abc", [(b"x-sum", b"7")])
     (request,) = host.upstream.requests
     assert (request.body, request.trailers) == (body, [(b"x-kept", b"yes")])
@@ -89,9 +89,9 @@ def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None
     host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", ("expect", "100-continue"), end=False)
-        client.until(lambda: client.streams[number].interim)
+        client.receive_until(lambda: client.streams[number].interim)
         client.send(number, b"abc")
-        answer = client.answer(number)
+        answer = client.read_response(number)
     assert [dict(fields)[b":status"] for fields in answer.interim] == [b"100", b"103"]
     assert answer.status == 200
 
@@ -107,10 +107,10 @@ def test_an_early_answer_arrives_whole(gateway: Gateway, make_host: MakeHost) ->
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/", "POST", end=False)
         client.send(number, bytes(100_000), end=False)
-        client.until(lambda: client.streams[number].reset is not None)
+        client.receive_until(lambda: client.streams[number].reset is not None)
         answer = client.streams[number]
         assert (answer.status, len(answer.body), answer.reset) == (413, 100_000, 0)
-        assert client.answer(client.request("/")).status == 413
+        assert client.read_response(client.request("/")).status == 413
 
 
 def test_a_head_too_large_costs_one_stream(gateway: Gateway, make_host: MakeHost) -> None:
@@ -120,7 +120,7 @@ def test_a_head_too_large_costs_one_stream(gateway: Gateway, make_host: MakeHost
         large = client.request("/", "GET", *((f"x-{n}", "y" * 4_000) for n in range(6)))
         many = client.request("/", "GET", *((f"x-{n}", "y") for n in range(200)))
         good = client.request("/")
-        assert [client.answer(n).status for n in (large, many, good)] == [431, 431, 200]
+        assert [client.read_response(n).status for n in (large, many, good)] == [431, 431, 200]
 
 
 def test_a_length_of_0_is_believed_at_the_end(gateway: Gateway, make_host: MakeHost) -> None:
@@ -131,8 +131,8 @@ def test_a_length_of_0_is_believed_at_the_end(gateway: Gateway, make_host: MakeH
         client.send(wrong, b"more")
         right = client.request("/", "POST", ("content-length", "0"), end=False)
         client.send(right, b"")
-        assert client.answer(right).status == 200
-        assert client.answer(wrong).reset == 1
+        assert client.read_response(right).status == 200
+        assert client.read_response(wrong).reset == 1
     assert len(host.upstream.requests) == 1
 
 
@@ -142,7 +142,7 @@ def test_the_host_is_said_once(gateway: Gateway, make_host: MakeHost) -> None:
     with Http2Client(gateway, host.hostname) as client:
         odd = client.request("/", "GET", ("host", f"other.{BASE_DOMAIN}"))
         same = client.request("/", "GET", ("host", host.hostname.upper()))
-        assert [client.answer(odd).status, client.answer(same).status] == [400, 200]
+        assert [client.read_response(odd).status, client.read_response(same).status] == [400, 200]
 
 
 def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -> None:
@@ -170,7 +170,7 @@ def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -
         client.h2.send_headers(number, head, end_stream=True)
         client.h2.reset_stream(number, 8)
         client.flush()
-        assert client.answer(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status == 404
+        assert client.read_response(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status == 404
     assert len(host.upstream.requests) == 1
 
 
@@ -188,7 +188,7 @@ def test_windows_open_again_after_resets(gateway: Gateway, make_host: MakeHost) 
             client.h2.reset_stream(number, 8)
             client.flush()
         number = client.request("/", "POST", body=bytes(2_000_000))
-        assert client.answer(number).status == 200
+        assert client.read_response(number).status == 200
 
 
 def test_the_window_of_an_upload_grows(gateway: Gateway, make_host: MakeHost) -> None:
@@ -240,10 +240,10 @@ def test_a_paused_upload_is_not_held(gateway: Gateway, make_host: MakeHost) -> N
                 # The window reopens a few more times until the kernel's socket buffers are full.
                 client.connection.readable(0.5) and client.receive()
         assert sent < 50_000_000
-        assert client.answer(client.request("/")).status == 200
+        assert client.read_response(client.request("/")).status == 200
         release.set()
         client.send(number, b"end")
-        assert client.answer(number).status == 200
+        assert client.read_response(number).status == 200
     assert len(host.upstream.requests[0].body) == sent + 3
 
 
@@ -260,7 +260,7 @@ def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeH
     host = make_host(each(behavior))
     with Http2Client(gateway, host.hostname, reads=False) as client:
         number = client.request("/")
-        client.until(lambda: len(client.streams[number].body) >= 65_535)
+        client.receive_until(lambda: len(client.streams[number].body) >= 65_535)
         before = -1
         while before != len(sent):
             before = len(sent)
@@ -270,7 +270,7 @@ def test_an_unread_answer_holds_the_host_back(gateway: Gateway, make_host: MakeH
         client.h2.increment_flow_control_window(1 << 30)
         client.h2.increment_flow_control_window(1 << 30, number)
         client.flush()
-        assert len(client.answer(number).body) == 100_000_000
+        assert len(client.read_response(number).body) == 100_000_000
 
 
 @pytest.mark.parametrize(
@@ -292,7 +292,7 @@ def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, floo
         Http2Client(gateway, host.hostname) as other,
         Http2Client(gateway, host.hostname) as client,
     ):
-        assert client.answer(client.request("/")).status == 200
+        assert client.read_response(client.request("/")).status == 200
         for _ in range(50):
             try:
                 client.connection.send(flood * 100)
@@ -301,7 +301,7 @@ def test_control_frames_have_a_bound(gateway: Gateway, make_host: MakeHost, floo
             while client.connection.readable(0) and client.connection.receive():
                 client.connection.buffer.clear()
         assert client.connection.closed()
-        assert other.answer(other.request("/")).status == 200
+        assert other.read_response(other.request("/")).status == 200
     assert counted(gateway, "smartgw_http2_floods_total") == floods + 1
 
 
@@ -323,7 +323,7 @@ def test_who_reads_nothing_is_let_go(cluster: Cluster, make_host: MakeHost, floo
     try:
         with Http2Client(gateway, host.hostname, reads=False) as client:
             number = client.request("/")
-            client.until(lambda: client.streams[number].body)
+            client.receive_until(lambda: client.streams[number].body)
             client.h2.increment_flow_control_window(1 << 30)
             client.h2.increment_flow_control_window(1 << 30, number)
             client.flush()
@@ -353,7 +353,7 @@ def test_answers_for_who_was_let_go(gateway: Gateway, make_host: MakeHost) -> No
     with Http2Client(gateway, host.hostname, reads=False) as client:
         client.request("/late")
         number = client.request("/")
-        client.until(lambda: client.streams[number].body)
+        client.receive_until(lambda: client.streams[number].body)
         client.h2.increment_flow_control_window(1 << 30)
         client.h2.increment_flow_control_window(1 << 30, number)
         client.flush()
@@ -391,9 +391,9 @@ def test_a_drain_ends_connections_in_order(cluster: Cluster, make_host: MakeHost
             number = client.request("/")
             wait_until(lambda: host.upstream.requests)
             assert gateway.internal("/api/v3/drain", "POST", {"undo": False})[0] in (200, 202)
-            client.until(lambda: client.goaway is not None)
+            client.receive_until(lambda: client.goaway is not None)
             release.set()
-            assert client.answer(number).status == 200
+            assert client.read_response(number).status == 200
             assert client.connection.closed()
             assert client.goaway == 0
     finally:
@@ -418,7 +418,7 @@ def test_who_opens_windows_eagerly_is_no_flood(gateway: Gateway, make_host: Make
         stream = client.streams[client.request("/")]
         seen = 0
         while not stream.ended and client.receive():
-            came, seen = stream.parts - seen, stream.parts
+            came, seen = stream.data_frames - seen, stream.data_frames
             windows = frame(8, 0, 0, struct.pack(">I", 1)) * 2
             client.connection.send((windows + frame(6, 0, 0, bytes(8))) * came)
         assert len(stream.body) == events
@@ -439,20 +439,20 @@ def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
     host = make_host(each(echo))
     sent = os.urandom(1_000_000)
     with Http2Client(gateway, host.hostname) as client:
-        client.until(lambda: client.h2.remote_settings.enable_connect_protocol)
+        client.receive_until(lambda: client.h2.remote_settings.enable_connect_protocol)
         fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
         number = client.request("/chat", "CONNECT", *fields, end=False)
         stream = client.streams[number]
-        client.until(lambda: stream.status)
+        client.receive_until(lambda: stream.status)
         assert stream.status == 200
-        assert not stream.one("sec-websocket-accept")
+        assert not stream.header("sec-websocket-accept")
         client.send(number, sent, end=False)
-        client.until(lambda: len(stream.body) == len(sent))
+        client.receive_until(lambda: len(stream.body) == len(sent))
         assert bytes(stream.body) == sent
-        assert client.answer(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status == 404
+        assert client.read_response(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status == 404
         client.h2.end_stream(number)
         client.flush()
-        client.until(lambda: stream.ended)
+        client.receive_until(lambda: stream.ended)
     (request,) = host.upstream.requests
     assert (request.method, request.raw_target) == ("GET", b"/chat")
     assert len(base64.b64decode(request.one("sec-websocket-key"))) == 16
@@ -466,8 +466,8 @@ def test_a_host_without_websockets(gateway: Gateway, make_host: MakeHost) -> Non
     with Http2Client(gateway, host.hostname) as client:
         fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
         number = client.request("/", "CONNECT", *fields, end=False)
-        assert client.answer(number).status == 502
-        assert client.answer(client.request("/")).status == 200
+        assert client.read_response(number).status == 502
+        assert client.read_response(client.request("/")).status == 200
 
 
 def test_half_a_head_has_a_deadline(cluster: Cluster, make_host: MakeHost) -> None:
@@ -478,9 +478,9 @@ def test_half_a_head_has_a_deadline(cluster: Cluster, make_host: MakeHost) -> No
     host = make_host()
     try:
         with Http2Client(gateway, host.hostname) as client:
-            assert client.answer(client.request("/")).status == 200
+            assert client.read_response(client.request("/")).status == 200
             client.connection.send(frame(6, 0, 0, bytes(8)) + frame(1, 0, 3, b"\x82"))
-            client.until(lambda: client.goaway is not None)
+            client.receive_until(lambda: client.goaway is not None)
             assert client.connection.closed()
     finally:
         gateway.stop()
@@ -497,7 +497,7 @@ def test_the_preface_may_come_in_parts(gateway: Gateway, make_host: MakeHost) ->
         assert client.buffer[3] == 4
     with gateway.downstream() as client:
         client.send(b"PRI * HTTP/2.0\r\n\r\n")
-        assert client.answer().status == 408
+        assert client.read_response().status == 408
     assert host
 
 
@@ -515,8 +515,8 @@ def test_nothing_is_smuggled_behind_an_upgrade(gateway: Gateway, make_host: Make
     smuggled = f"GET /smuggled HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n"
     with Http2Client(gateway, host.hostname) as client:
         number = client.request("/chat", "CONNECT", *fields, body=smuggled.encode())
-        assert client.answer(number).status == 400
-    assert gateway.ask(host.hostname, "/next").body == b"/next"
+        assert client.read_response(number).status == 400
+    assert gateway.request(host.hostname, "/next").body == b"/next"
     assert b"/smuggled" not in [request.raw_target for request in host.upstream.requests]
 
 
@@ -602,7 +602,7 @@ def test_websockets_count_as_connections(small: Gateway, make_host: MakeHost) ->
     def status(target: str = "/") -> int:
         fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
         stream = client.streams[client.request(target, "CONNECT", *fields, end=False)]
-        client.until(lambda: stream.status)
+        client.receive_until(lambda: stream.status)
         return stream.status
 
     host = make_host(each(behavior))

@@ -18,7 +18,7 @@ from hpack import NeverIndexedHeaderTuple
 from smartgw_hosts.registry.token_bucket import TokenBucket
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
 from tests.support.http2 import Http2Client
-from tests.support.http2_hosts import HostSide, speaking
+from tests.support.http2_hosts import Http2HostConnection, http2_script
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import HANDSHAKE, serve
 
@@ -33,7 +33,7 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
     bodies: dict[int, bytes] = {}
     paths: dict[int, bytes] = {}
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             paths[event.stream_id] = dict(event.headers)[b":path"]
             bodies[event.stream_id] = b""
@@ -50,22 +50,22 @@ def test_what_a_host_has_not_begun_goes_again(gateway: Gateway, make_host: MakeH
                 host.flush()
                 raise EOFError
             else:
-                host.answer(number, bodies[number])
+                host.respond(number, bodies[number])
         host.flush()
 
-    host = make_host(speaking(behavior), http2=True)
+    host = make_host(http2_script(behavior), http2=True)
     for path in ("/refused", "/goaway"):
-        answer = gateway.ask(host.hostname, path, "POST", body=b"once")
+        answer = gateway.request(host.hostname, path, "POST", body=b"once")
         assert (answer.status, answer.body) == (200, b"once")
-    answer = gateway.ask(host.hostname, "/reset", "POST", body=b"once")
-    assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "full")
+    answer = gateway.request(host.hostname, "/reset", "POST", body=b"once")
+    assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "full")
     assert seen == {b"/refused": 2, b"/goaway": 2, b"/reset": 1}
 
 
 def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: the body is no longer buffered, so the client learns that nothing was processed."""
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             errors[event.stream_id] = int(dict(event.headers)[b":path"][1:])
         elif isinstance(event, ev.DataReceived):
@@ -76,14 +76,14 @@ def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: M
 
     errors: dict[int, int] = {}
     body = bytes(200_000)
-    host = make_host(speaking(behavior), http2=True)
-    answer = gateway.ask(host.hostname, f"/{_REFUSED}", "POST", body=body)
-    assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "none")
+    host = make_host(http2_script(behavior), http2=True)
+    answer = gateway.request(host.hostname, f"/{_REFUSED}", "POST", body=body)
+    assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "none")
     with Http2Client(gateway, host.hostname) as client:
-        refused = client.answer(client.request(f"/{_REFUSED}", "POST", body=body))
-        started = client.answer(client.request(f"/{_CANCEL}", "POST", body=body))
+        refused = client.read_response(client.request(f"/{_REFUSED}", "POST", body=body))
+        started = client.read_response(client.request(f"/{_CANCEL}", "POST", body=body))
     assert (refused.status, refused.reset) == (0, _REFUSED)
-    assert (started.status, started.one("x-smartgw-request-sent")) == (502, "full")
+    assert (started.status, started.header("x-smartgw-request-sent")) == (502, "full")
 
 
 def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> None:
@@ -92,7 +92,7 @@ def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> 
     """
     broken, seen = threading.Event(), Counter[bytes]()
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             path = dict(event.headers)[b":path"]
             seen[path] += 1
@@ -103,32 +103,32 @@ def test_what_has_not_left_goes_again(gateway: Gateway, make_host: MakeHost) -> 
                 host.connection.reset()
                 raise EOFError
         elif isinstance(event, ev.StreamEnded):
-            host.answer(event.stream_id)
+            host.respond(event.stream_id)
 
     def in_flight() -> bool:
         return b"\nsmartgw_requests_in_flight 2\n" in gateway.internal("/metrics")[1]
 
     windows = {h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30}
-    host = make_host(speaking(behavior, windows), http2=True)
+    host = make_host(http2_script(behavior, windows), http2=True)
     with gateway.downstream(timeout=0.5) as big, ThreadPoolExecutor(1) as clients:
         head = f"POST /big HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {1 << 30}\r\n\r\n"
         big.send(head.encode())
         with pytest.raises(TimeoutError):
             big.send(bytes(1 << 26))
-        small = clients.submit(gateway.ask, host.hostname, "/small", "POST", body=b"once")
+        small = clients.submit(gateway.request, host.hostname, "/small", "POST", body=b"once")
         wait_until(in_flight)
         broken.set()
         assert small.result().status == 200
         big.socket.settimeout(PATIENCE)
-        answer = big.answer("POST")
-        assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "partial")
+        answer = big.read_response("POST")
+        assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "partial")
     assert seen == {b"/big": 1, b"/small": 1}
 
 
 def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: both HTTP/1.1 and HTTP/2 clients receive them."""
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
             number = event.stream_id
             host.h2.send_headers(number, [(":status", "103"), ("link", "</a.css>")])
@@ -137,11 +137,11 @@ def test_interim_answers_and_trailers_pass(gateway: Gateway, make_host: MakeHost
             host.h2.send_headers(number, [("x-sum", "7")], end_stream=True)
             host.flush()
 
-    host = make_host(speaking(behavior), http2=True)
-    old = gateway.ask(host.hostname, "/", "GET", "TE: trailers", "Connection: TE")
+    host = make_host(http2_script(behavior), http2=True)
+    old = gateway.request(host.hostname, "/", "GET", "TE: trailers", "Connection: TE")
     assert (old.status, old.body, old.trailers) == (200, b"abc", [(b"x-sum", b"7")])
     with Http2Client(gateway, host.hostname) as client:
-        new = client.answer(client.request("/", "GET", ("te", "trailers")))
+        new = client.read_response(client.request("/", "GET", ("te", "trailers")))
     assert (new.status, bytes(new.body), new.trailers) == (200, b"abc", [(b"x-sum", b"7")])
     assert [dict(fields)[b"link"] for fields in new.interim] == [b"</a.css>"]
 
@@ -163,7 +163,7 @@ def test_a_response_that_comes_in_one_read(
 ) -> None:
     """3.13: the response is forwarded in full, and the client can detect a length mismatch."""
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
             number = event.stream_id
             host.h2.send_headers(number, [(":status", "200"), ("content-length", "4")])
@@ -175,8 +175,8 @@ def test_a_response_that_comes_in_one_read(
                 host.h2.reset_stream(number, _CANCEL)
         host.flush()
 
-    host = make_host(speaking(behavior), http2=True)
-    answer = gateway.ask(host.hostname, "/", "POST", body=b"once")
+    host = make_host(http2_script(behavior), http2=True)
+    answer = gateway.request(host.hostname, "/", "POST", body=b"once")
     assert (answer.status == 200 and answer.complete) == whole
     assert (answer.body == b"abcd") == whole
 
@@ -185,11 +185,11 @@ def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -
     """3.13: a never-indexed header stays never-indexed in both directions (RFC 7541 7.1.3)."""
     asked: list[Any] = []
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             asked.extend(event.headers)
             cookie: Any = NeverIndexedHeaderTuple("set-cookie", "a=b; Domain=example.test")
-            host.answer(event.stream_id, fields=[cookie, ("x-plain", "1")])
+            host.respond(event.stream_id, headers=[cookie, ("x-plain", "1")])
 
     def kept_out(fields: Iterable[Any]) -> list[bytes]:
         # Per-request gateway headers are not indexed either, as they would only evict useful
@@ -197,14 +197,14 @@ def test_what_is_never_indexed_stays_so(gateway: Gateway, make_host: MakeHost) -
         own = b"x-request-id", b"x-ratelimit-remaining", b"ratelimit"
         return [field[0] for field in fields if not field.indexable and field[0] not in own]
 
-    host = make_host(speaking(behavior), http2=True)
+    host = make_host(http2_script(behavior), http2=True)
     # First send the same header without the flag, so that the cached entry is indexable.
     marked: Any = NeverIndexedHeaderTuple("x-key", "abc")
     for field in (("x-key", "abc"), marked):
         with Http2Client(gateway, host.hostname) as client:
-            answer = client.answer(client.request("/", "GET", field))
+            answer = client.read_response(client.request("/", "GET", field))
     assert kept_out(asked) == [b"x-key"]
-    assert kept_out(answer.fields) == [b"set-cookie"]
+    assert kept_out(answer.headers) == [b"set-cookie"]
 
 
 def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost) -> None:
@@ -214,32 +214,32 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
     left: dict[int, int] = {}
     sent: Counter[int] = Counter()
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             fields = dict(event.headers)
             if fields[b":path"] == b"/endless":
                 host.h2.send_headers(event.stream_id, [(":status", "200")])
                 left[event.stream_id] = 100_000_000
             elif fields[b":method"] == b"GET":
-                host.answer(event.stream_id)
+                host.respond(event.stream_id)
         for number in left:
             while (size := min(host.h2.local_flow_control_window(number), 16_384)) > 0:
                 host.h2.send_data(number, bytes(size))
                 sent[number] += size
         host.flush()
 
-    host = make_host(speaking(behavior), http2=True)
+    host = make_host(http2_script(behavior), http2=True)
     with Http2Client(gateway, host.hostname, reads=False) as client:
         for _ in range(8):
             client.request("/endless")
-        client.until(lambda: sum(len(one.body) for one in client.streams.values()) >= 65_535)
+        client.receive_until(lambda: sum(len(one.body) for one in client.streams.values()) >= 65_535)
         upload = client.request("/", "POST", end=False)
         while (size := min(client.h2.local_flow_control_window(upload), 16_384)) > 0:
             client.h2.send_data(upload, bytes(size))
             client.flush()
             if client.h2.local_flow_control_window(upload) == 0:
                 client.connection.readable(0.5) and client.receive()
-        assert gateway.ask(host.hostname, "/").body == b"ok"
+        assert gateway.request(host.hostname, "/").body == b"ok"
     assert host.upstream.accepted <= 3
     assert max(sent.values()) < 2_000_000
 
@@ -249,7 +249,7 @@ def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -
     windows: list[int] = []
     ended = threading.Event()
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             host.h2.send_headers(1, [(":status", "200")])
         elif not isinstance(event, ev.WindowUpdated) or event.stream_id != 1 or ended.is_set():
@@ -264,8 +264,8 @@ def test_the_window_of_a_response_grows(gateway: Gateway, make_host: MakeHost) -
                 host.h2.send_data(1, bytes(min(16_384, window - start)))
         host.flush()
 
-    host = make_host(speaking(behavior), http2=True)
-    assert gateway.ask(host.hostname).status == 200
+    host = make_host(http2_script(behavior), http2=True)
+    assert gateway.request(host.hostname).status == 200
     assert windows[0] == 262_144 < windows[-1]
 
 
@@ -274,20 +274,20 @@ def test_an_app_that_is_taken_from_a_host(
 ) -> None:
     """1.4: the app's streams are closed, while the host's other app keeps using the connection."""
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             host.h2.send_headers(event.stream_id, [(":status", "200")])
             host.flush()
 
     apps = cluster.new_app(), cluster.new_app()
-    host = make_host(speaking(behavior), app=apps, http2=True)
+    host = make_host(http2_script(behavior), app=apps, http2=True)
     with Http2Client(gateway, host.hostname) as client:
         kept, gone = (
             client.streams[client.request(hostname=f"{app}.{BASE_DOMAIN}")] for app in apps
         )
-        client.until(lambda: kept.status and gone.status)
+        client.receive_until(lambda: kept.status and gone.status)
         cluster.grant(host, apps[0])
-        client.until(lambda: gone.ended)
+        client.receive_until(lambda: gone.ended)
         assert gone.reset is not None
         assert not kept.ended
 
@@ -300,7 +300,7 @@ def test_clients_who_leave_are_no_flood_to_a_host(gateway: Gateway, make_host: M
     borne: defaultdict[int, TokenBucket] = defaultdict(lambda: TokenBucket(33, 1_000))
     attacks: list[bool] = []
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         number = host.connection.number
         if isinstance(event, ev.RequestReceived):
             asked[number] += 1
@@ -310,7 +310,7 @@ def test_clients_who_leave_are_no_flood_to_a_host(gateway: Gateway, make_host: M
     def has_all(number: int) -> bool:
         return asked.total() == number
 
-    host = make_host(speaking(behavior), http2=True)
+    host = make_host(http2_script(behavior), http2=True)
     for _ in range(2):
         with Http2Client(gateway, host.hostname) as client:
             for _ in range(6):
@@ -328,26 +328,26 @@ def test_a_host_that_floods_is_let_go(gateway: Gateway, make_host: MakeHost) -> 
     """3.13: a host that sends thousands of PINGs loses its connection and all streams on it."""
     calm = threading.Event()
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
             if calm.is_set():
-                host.answer(event.stream_id)
+                host.respond(event.stream_id)
                 return
             for _ in range(5_000):
                 host.h2.ping(bytes(8))
             calm.set()
             host.flush()
 
-    host = make_host(speaking(behavior), http2=True)
-    assert gateway.ask(host.hostname, "/", "POST", body=b"x").status == 502
-    assert gateway.ask(host.hostname, "/").status == 200
+    host = make_host(http2_script(behavior), http2=True)
+    assert gateway.request(host.hostname, "/", "POST", body=b"x").status == 502
+    assert gateway.request(host.hostname, "/").status == 200
 
 
 def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: missing HTTP/2 support is detected before any request is sent."""
     host = make_host(serve, http2=True)
     assert (
-        gateway.ask(host.hostname, "/", "POST", body=b"x").one("x-smartgw-request-sent") == "none"
+        gateway.request(host.hostname, "/", "POST", body=b"x").header("x-smartgw-request-sent") == "none"
     )
     wait_until(lambda: "does not speak HTTP/2" in gateway.log())
     assert host.upstream.requests == []
@@ -356,7 +356,7 @@ def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeH
 def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
     """3.13: WebSockets use RFC 8441 if the host supports it."""
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
             fields = dict(event.headers)
             assert (fields[b":method"], fields[b":protocol"]) == (b"CONNECT", b"websocket")
@@ -368,19 +368,19 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
         host.flush()
 
     offers = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
-    host = make_host(speaking(behavior, offers), http2=True)
+    host = make_host(http2_script(behavior, offers), http2=True)
     with Http2Client(gateway, host.hostname) as client:
-        client.until(lambda: client.h2.remote_settings.enable_connect_protocol)
+        client.receive_until(lambda: client.h2.remote_settings.enable_connect_protocol)
         fields = ((":protocol", "websocket"), ("sec-websocket-version", "13"))
         number = client.request("/chat", "CONNECT", *fields, end=False)
         stream = client.streams[number]
-        client.until(lambda: stream.status)
+        client.receive_until(lambda: stream.status)
         client.send(number, b"\x81\x05hello", end=False)
-        client.until(lambda: stream.body)
+        client.receive_until(lambda: stream.body)
         assert (stream.status, bytes(stream.body)) == (200, b"\x81\x05HELLO")
         client.h2.end_stream(number)
         client.flush()
-        client.until(lambda: stream.ended)
+        client.receive_until(lambda: stream.ended)
 
 
 def test_a_refused_websocket_holds_no_stream(gateway: Gateway, make_host: MakeHost) -> None:
@@ -388,13 +388,13 @@ def test_a_refused_websocket_holds_no_stream(gateway: Gateway, make_host: MakeHo
     run out.
     """
 
-    def behavior(host: HostSide, event: ev.Event) -> None:
+    def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
-            host.answer(event.stream_id, b"%d" % host.h2.open_inbound_streams, status="403")
+            host.respond(event.stream_id, b"%d" % host.h2.open_inbound_streams, status="403")
 
     offers = {h2.settings.SettingCodes.ENABLE_CONNECT_PROTOCOL: 1}
-    host = make_host(speaking(behavior, offers), http2=True)
+    host = make_host(http2_script(behavior, offers), http2=True)
     for _ in range(2):
         with gateway.downstream() as client:
             client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-            assert client.answer().body == b"1"
+            assert client.read_response().body == b"1"

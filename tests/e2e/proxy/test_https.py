@@ -52,7 +52,7 @@ def test_an_app_over_tls(site: Site, make_host: MakeHost) -> None:
     host = make_host()
     answer = ask(site.gateway, site.port, host.hostname, "/a%2Fb?")
     assert (answer.status, answer.complete) == (200, True)
-    assert answer.one("strict-transport-security") == "max-age=600"
+    assert answer.header("strict-transport-security") == "max-age=600"
     (request,) = host.upstream.requests
     assert (request.raw_target, request.one("x-forwarded-proto")) == (b"/a%2Fb?", "https")
     assert "proto=https" in request.one("forwarded")
@@ -67,7 +67,7 @@ def test_large_bodies_pass_both_ways(site: Site, make_host: MakeHost) -> None:
             f"POST /echo HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {len(body)}\r\n\r\n"
         )
         client.send(head.encode(), body)
-        assert client.answer("POST").status == 200
+        assert client.read_response("POST").status == 200
     (request,) = host.upstream.requests
     assert request.body == body
 
@@ -98,25 +98,25 @@ def test_a_name_that_the_certificate_has_not_is_misdirected(
     request = "GET / HTTP/1.1\r\nHost: {}\r\n\r\n"
     with TlsDownstream(site.address, "only.smart-app.test") as client:
         client.send(request.format(host.hostname).encode())
-        answer = client.answer()
+        answer = client.read_response()
         assert (answer.status, b"misdirected" in answer.body) == (421, True)
         client.send(request.format("only.smart-app.test").encode())
-        assert client.answer().status == 404
+        assert client.read_response().status == 404
         # The connection has now cached a covered hostname, which must not validate a different one.
         client.send(request.format(host.hostname).encode())
-        assert client.answer().status == 421
+        assert client.read_response().status == 421
     assert not host.upstream.requests
 
 
 def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
     """9.4: the redirect preserves the URL and method. ACME challenges stay on plain HTTP."""
     host = make_host()
-    answer = site.gateway.ask(host.hostname, "/a?b=%20", "POST", body=b"x")
+    answer = site.gateway.request(host.hostname, "/a?b=%20", "POST", body=b"x")
     assert answer.status == 308
-    assert answer.one("location") == f"https://{host.hostname}:{site.port}/a?b=%20"
-    assert answer.one("x-ratelimit-limit")
-    assert not answer.all("strict-transport-security")
-    assert site.gateway.ask(host.hostname, "/.well-known/acme-challenge/x").status == 200
+    assert answer.header("location") == f"https://{host.hostname}:{site.port}/a?b=%20"
+    assert answer.header("x-ratelimit-limit")
+    assert not answer.header_values("strict-transport-security")
+    assert site.gateway.request(host.hostname, "/.well-known/acme-challenge/x").status == 200
     found = json.loads(site.gateway.internal(f"/api/v3/explain?host={host.hostname}")[1])
     told = {step["step"]: step["result"] for step in found["steps"]}
     assert told["secure"].endswith(f"https://{host.hostname}:{site.port}/")
@@ -136,10 +136,10 @@ def test_an_app_may_have_both(cluster: Cluster, make_host: MakeHost, tmp_path: P
     (gateway,) = cluster.start(made)
     try:
         cluster.wait_healthy(plain, listed)
-        assert gateway.ask(plain.hostname).status == 200
+        assert gateway.request(plain.hostname).status == 200
         asked = ("Origin: https://a.example", "Access-Control-Request-Method: PUT")
-        assert gateway.ask(listed.hostname, "/", "OPTIONS", *asked).status == 204
-        assert gateway.ask(listed.hostname, "/", "GET", asked[0]).status == 308
+        assert gateway.request(listed.hostname, "/", "OPTIONS", *asked).status == 204
+        assert gateway.request(listed.hostname, "/", "GET", asked[0]).status == 308
     finally:
         gateway.stop()
 
@@ -206,10 +206,10 @@ def test_a_changed_file_comes_into_force(site: Site, make_host: MakeHost) -> Non
             with TlsDownstream(site.address, host.hostname) as other:
                 return other.socket.getpeercert(binary_form=True)
 
-        wait_until(lambda: shown() != before, what="the other certificate")
+        wait_until(lambda: shown() != before, description="the other certificate")
         after = shown()
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
         (site.folder / "site.pem").write_text("nothing")
         wait_until(lambda: "site.pem is refused" in str(site.gateway.problems()))
         assert shown() == after
@@ -251,9 +251,9 @@ def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
     sent = bytes(range(256)) * 512
     with TlsDownstream(site.address, host.hostname) as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert client.answer().status == 101
+        assert client.read_response().status == 101
         client.send(sent)
-        assert client.take(len(sent)) == sent
+        assert client.read_exactly(len(sent)) == sent
 
 
 def test_an_early_answer_reaches_who_is_still_sending(site: Site, make_host: MakeHost) -> None:
@@ -271,7 +271,7 @@ def test_an_early_answer_reaches_who_is_still_sending(site: Site, make_host: Mak
         with contextlib.suppress(OSError):
             for _ in range(40):
                 client.send(bytes(100_000))
-        assert client.answer("POST").status == 413
+        assert client.read_response("POST").status == 413
 
 
 def test_silent_clients_do_not_keep_others_out(site: Site, make_host: MakeHost) -> None:
@@ -298,7 +298,7 @@ def test_a_name_that_is_no_ascii_is_not_logged(site: Site) -> None:
         tls.do_handshake()
     with Downstream(site.address) as client:
         client.send(outgoing.read().replace(b"aaaa", b"\xff\xfe\xff\xfe"))
-        assert client.rest()[:1] == b"\x15"  # an alert (RFC 8446 5.1)
+        assert client.read_to_end()[:1] == b"\x15"  # an alert (RFC 8446 5.1)
     assert "UnicodeDecodeError" not in site.gateway.log()
 
 
@@ -319,7 +319,7 @@ def test_workers_behind_a_balancer(cluster: Cluster, make_host: MakeHost, tmp_pa
             before = f"PROXY TCP4 192.0.2.{number} 192.0.2.99 5 443\r\n".encode()
             with TlsDownstream(("127.0.0.1", port), host.hostname, before=before) as client:
                 client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-                assert client.answer().status == 200
+                assert client.read_response().status == 200
         told = [request.one("x-forwarded-for") for request in host.upstream.requests]
         assert told == [f"192.0.2.{number}" for number in range(1, 5)]
     finally:

@@ -35,7 +35,7 @@ class Forger(ChallengeResponder):
         return bytes(64)
 
     def answer(
-        self, method: bytes, raw_target: bytes, fields: Any, body: bytes, now: float, now_ms: int
+        self, method: bytes, raw_target: bytes, headers: Any, body: bytes, now: float, now_ms: int
     ) -> tuple[int, bytes]:
         asked = json.loads(body)
         challenge = Challenge(
@@ -101,14 +101,14 @@ def gets_nothing(gateway: Gateway, host: Host, reason: str) -> None:
     """
     wait_until(
         lambda: gateway.state(host.host_id) == "unhealthy",
-        what=lambda: gateway.hosts().get(host.host_id),
+        description=lambda: gateway.hosts().get(host.host_id),
     )
-    gateway.in_table()
+    gateway.wait_for_routing_table()
     for _ in range(3):
-        assert gateway.ask(host.hostname, "/secret", "POST", body=b"secret").status == 503
+        assert gateway.request(host.hostname, "/secret", "POST", body=b"secret").status == 503
     host.publish()
     time.sleep(0.1)
-    assert gateway.ask(host.hostname, "/secret").status == 503
+    assert gateway.request(host.hostname, "/secret").status == 503
     assert host.upstream.requests == []
     assert host.upstream.challenges != []
     wait_until(lambda: reason in gateway.reason(host.host_id))
@@ -128,11 +128,11 @@ def test_no_responder(gateway: Gateway, make_host: MakeHost) -> None:
     host = make_host(
         answering(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"),
         wait=False,
-        responds=False,
+        handles_responses=False,
     )
     wait_until(lambda: gateway.state(host.host_id) == "unhealthy")
-    gateway.in_table()
-    assert gateway.ask(host.hostname, "/secret").status == 503
+    gateway.wait_for_routing_table()
+    assert gateway.request(host.hostname, "/secret").status == 503
     wait_until(lambda: "bad_status" in gateway.reason(host.host_id))
     assert {r.raw_target for r in host.upstream.requests} == {b"/.well-known/smartgw/challenge"}
 
@@ -151,10 +151,10 @@ def test_app_that_it_may_not_serve(gateway: Gateway, make_host: MakeHost) -> Non
     honest = make_host()
     honest.cluster.enroll(honest.cluster.entry("narrow", ["narrow-*"]))
     host = make_host(app=("narrow-1", honest.app, "unclaimed"), host_id="narrow")
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200
     for _ in range(20):
-        assert gateway.ask(honest.hostname, "/mine").status == 200
-    assert gateway.ask("unclaimed.smart-app.test", "/theirs").status == 404
+        assert gateway.request(honest.hostname, "/mine").status == 200
+    assert gateway.request("unclaimed.smart-app.test", "/theirs").status == 404
     assert {r.raw_target for r in host.upstream.requests} == {b"/"}
     shown = gateway.hosts()["narrow"]
     assert shown["apps"] == ["narrow-1"]
@@ -166,7 +166,7 @@ def test_not_enrolled(gateway: Gateway, make_host: MakeHost) -> None:
     """1.4: a host whose key is not enrolled stays provisional and is never dialed or routed to."""
     host = make_host(wait=False, host_id="stranger")
     wait_until(lambda: gateway.state("stranger") == "provisional")
-    assert gateway.ask(host.hostname).status == 404
+    assert gateway.request(host.hostname).status == 404
     time.sleep(0.5)
     assert host.upstream.accepted == 0
     wait_until(lambda: "not_enrolled" in gateway.reason("stranger"))
@@ -184,7 +184,7 @@ def test_another_key_for_an_enrolled_host(gateway: Gateway, make_host: MakeHost)
         forger.publish(MessageKind(kind))
     time.sleep(0.3)
     assert gateway.state(honest.host_id) == "healthy"
-    assert [gateway.ask(honest.hostname).status for _ in range(5)] == [200] * 5
+    assert [gateway.request(honest.hostname).status for _ in range(5)] == [200] * 5
     assert forger.upstream.accepted == 0
 
 
@@ -195,7 +195,7 @@ def test_expired_enrollment(gateway: Gateway, make_host: MakeHost) -> None:
     host = make_host(wait=False, host_id="expired")
     wait_until(lambda: gateway.state("expired"))
     time.sleep(0.3)
-    assert gateway.ask(host.hostname).status in (404, 503)
+    assert gateway.request(host.hostname).status in (404, 503)
     assert host.upstream.accepted == 0
     wait_until(lambda: "expired" in gateway.reason("expired"))
 
@@ -216,14 +216,14 @@ def test_removed_enrollment_ends_routing_and_connections(
         ends.append(connection.ended())
 
     host = make_host(script, host_id="removed")
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200
     with gateway.downstream() as client:
         client.send(f"GET /stream HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        assert client.until(b"abc") is not None
+        assert client.read_until(b"abc") is not None
         cluster.entries.remove(entry)
         cluster.write_enrollment()
         assert client.closed()
-    assert gateway.ask(host.hostname).status in (404, 503)
+    assert gateway.request(host.hostname).status in (404, 503)
     wait_until(lambda: ends == [True])
 
 
@@ -237,10 +237,10 @@ def test_no_keepalive(gateway: Gateway, make_host: MakeHost) -> None:
 
     host = make_host(script, wait=False)
     for _ in range(5):
-        gateway.ask(host.hostname)
+        gateway.request(host.hostname)
     wait_until(lambda: "no_keepalive" in gateway.reason(host.host_id))
     assert host.upstream.requests == []
-    assert gateway.ask(host.hostname).status == 503
+    assert gateway.request(host.hostname).status == 503
 
 
 def test_port_takeover_100_of_100(gateway: Gateway, make_host: MakeHost) -> None:
@@ -248,8 +248,8 @@ def test_port_takeover_100_of_100(gateway: Gateway, make_host: MakeHost) -> None
     hosts = [make_host(wait=False) for _ in range(100)]
     hosts[0].cluster.wait_healthy(*hosts)
     for host in hosts:
-        assert gateway.ask(host.hostname).status == 200
-        host.cluster.beating.discard(host)
+        assert gateway.request(host.hostname).status == 200
+        host.cluster.heartbeating.discard(host)
         host.upstream.requests.clear()
     kept = 0
     for host in hosts:
@@ -258,7 +258,7 @@ def test_port_takeover_100_of_100(gateway: Gateway, make_host: MakeHost) -> None
         host.upstream.script = answering(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nstolen"[:-1])
         host.upstream.listen()
         for method in ("GET", "POST"):
-            answer = gateway.ask(host.hostname, "/secret", method)
+            answer = gateway.request(host.hostname, "/secret", method)
             assert answer.status in (502, 503)
         paths = {r.raw_target for r in host.upstream.requests}
         kept += paths <= {b"/.well-known/smartgw/challenge"}

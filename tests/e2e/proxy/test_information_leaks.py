@@ -94,7 +94,7 @@ def test_failures_tell_nothing_of_the_host(
         client.send(
             HANDSHAKE.format(hostname=host.hostname).replace("\r\n\r\n", fields, 1).encode()
         )
-        answer = client.answer()
+        answer = client.read_response()
     assert answer.status in (502, 503)
     told = (answer.head + answer.body).lower()
     key = host.identity.public_key

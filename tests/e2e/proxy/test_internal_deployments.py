@@ -40,7 +40,7 @@ def put(platform: Platform, path: str, body: object, bearer: str = "") -> Any:
 
 def status(platform: Platform, name: str, path: str = CHAT, method: str = "POST") -> int:
     hostname = name if "." in name else f"{name}.{BASE_DOMAIN}"
-    return platform.gateway.ask(hostname, path, method, body=b'{"model": "m"}').status
+    return platform.gateway.request(hostname, path, method, body=b'{"model": "m"}').status
 
 
 def bypasses(platform: Platform) -> dict[str, str]:
@@ -157,7 +157,7 @@ def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platfor
     """
 
     def listing(authority: str, path: str = "/v1/models") -> int:
-        return platform.gateway.ask(authority, path).status
+        return platform.gateway.request(authority, path).status
 
     put(platform, "default", catalog())
     assert [listing(name) for name in ("127.0.0.1:80", "[::1]", "localhost")] == [200] * 3

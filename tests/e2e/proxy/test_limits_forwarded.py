@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
-from tests.support.rate_limits import ask, numbers, statuses
+from tests.support.rate_limits import send_gets, rate_limit_values, statuses
 
 LIMIT = 12
 
@@ -31,19 +31,19 @@ def test_a_caller_is_charged_where_it_is_served(three: Federation) -> None:
     answers = [
         answer
         for at in ("c1", "c2", "c3")
-        for answer in ask(three.gateways[at], hostname, caller, count=4)
+        for answer in send_gets(three.gateways[at], hostname, caller, count=4)
     ]
     assert statuses(answers) == [200] * LIMIT
-    assert [numbers(answer)[:2] for answer in answers] == [
+    assert [rate_limit_values(answer)[:2] for answer in answers] == [
         (LIMIT, left) for left in range(LIMIT - 1, -1, -1)
     ]
     for at in ("c1", "c2", "c3"):
-        (refused,) = ask(three.gateways[at], hostname, caller)
+        (refused,) = send_gets(three.gateways[at], hostname, caller)
         assert refused.status == 429
-        assert numbers(refused)[:2] == (LIMIT, 0)
-        assert int(refused.one("retry-after")) <= 60
+        assert rate_limit_values(refused)[:2] == (LIMIT, 0)
+        assert int(refused.header("retry-after")) <= 60
     # A different caller on the same gateways has its own window.
-    assert statuses(ask(three.gateways["c1"], hostname, "X-Forwarded-For: 192.0.2.2")) == [200]
+    assert statuses(send_gets(three.gateways["c1"], hostname, "X-Forwarded-For: 192.0.2.2")) == [200]
 
 
 def test_clients_of_a_cluster_off_the_list_are_themselves(three: Federation) -> None:
@@ -54,13 +54,13 @@ def test_clients_of_a_cluster_off_the_list_are_themselves(three: Federation) -> 
     hosts = [three.host(one, app) for one in ("c1", "c2")]
     gateway, hostname = three.gateways["c1"], three.hostname(app)
     callers = [f"198.51.100.{n}" for n in range(3 * LIMIT)]
-    assert gateway.ask(hostname).status == 200  # opens a peer connection
+    assert gateway.request(hostname).status == 200  # opens a peer connection
     try:
         three.follow("c1")
         for caller in callers:
-            (answer,) = ask(gateway, hostname, f"X-Forwarded-For: {caller}")
+            (answer,) = send_gets(gateway, hostname, f"X-Forwarded-For: {caller}")
             assert answer.status == 200
-            assert numbers(answer)[:2] == (LIMIT, LIMIT - 1)
+            assert rate_limit_values(answer)[:2] == (LIMIT, LIMIT - 1)
     finally:
         three.follow()
     told = {r.one("x-forwarded-for") for host in hosts for r in host.upstream.requests}
@@ -73,11 +73,11 @@ def test_no_gateway_is_a_free_amplifier(three: Federation) -> None:
     host = three.host("c2", app)
     caller = "X-Forwarded-For: 192.0.2.3"
     gateway = three.gateways["c3"]
-    answers = ask(gateway, three.hostname(app), caller, count=LIMIT + 5)
+    answers = send_gets(gateway, three.hostname(app), caller, count=LIMIT + 5)
     assert statuses(answers) == [200] * LIMIT + [429] * 5
     assert len(host.upstream.requests) == LIMIT
     received = three.metric("c2", "smartgw_forward_tokens_accepted_total")
-    ask(gateway, three.hostname(app), caller, count=5)
+    send_gets(gateway, three.hostname(app), caller, count=5)
     assert three.metric("c2", "smartgw_forward_tokens_accepted_total") == received
     wait_until(
         lambda: three.metric("c3", 'smartgw_rate_limited_requests_total{window="app"}') >= 10

@@ -10,7 +10,7 @@ import pytest
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service
 from tests.support.gateway import Cluster, wait_until
-from tests.support.rate_limits import ask, numbers, statuses
+from tests.support.rate_limits import send_gets, rate_limit_values, statuses
 from tests.support.servers import Nats
 
 # The two seconds of the contract, plus a margin for a busy machine.
@@ -40,8 +40,8 @@ def test_a_changed_limit_is_in_force_soon_and_forgets_nothing(
 
     def limits(times: int = 8) -> set[int]:
         """Send requests to arbitrary workers and return the limits that the responses report."""
-        answers = ask(gateway, host.hostname, count=times)
-        told = [numbers(answer)[0] for answer in answers]
+        answers = send_gets(gateway, host.hostname, count=times)
+        told = [rate_limit_values(answer)[0] for answer in answers]
         pairs = zip(told, statuses(answers), strict=True)
         admitted.update(limit for limit, status in pairs if status == 200)
         return set(told)
@@ -51,12 +51,12 @@ def test_a_changed_limit_is_in_force_soon_and_forgets_nothing(
     # After lowering the limit below current usage, requests are rejected until the window has room.
     service.put(host.app, limit=3)
     wait_until(lambda: limits() == {3}, IN_FORCE)
-    assert statuses(ask(gateway, host.hostname, count=8)) == [429] * 8
+    assert statuses(send_gets(gateway, host.hostname, count=8)) == [429] * 8
     assert admitted[3] == 0
     before = admitted.total()
     assert before >= 5
     # After raising the limit, earlier usage still counts.
     service.put(host.app, limit=1000)
     wait_until(lambda: limits() == {1000}, IN_FORCE)
-    left = numbers(ask(gateway, host.hostname)[0])[1]
+    left = rate_limit_values(send_gets(gateway, host.hostname)[0])[1]
     assert admitted.total() - 2 <= 1000 - left <= admitted.total() + 1

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.concurrent_requests import at_once
+from tests.support.concurrent_requests import send_concurrently
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import metric
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.rate_limits import ask, new_caller, numbers, statuses
+from tests.support.rate_limits import send_gets, new_caller, rate_limit_values, statuses
 from tests.support.relays import Relay
 from tests.support.servers import Valkey
 
@@ -77,7 +77,7 @@ def test_50_callers_over_3_processes(place: Cluster, three: list[Gateway], time:
     """
     host = place.host()
     before = decided_alone(three)
-    found = at_once(three, host, new_caller(), 50, 14)
+    found = send_concurrently(three, host, new_caller(), 50, 14)
     assert found.count(200) + found.count(429) == 700
     # Checks time out only if the machine stalls Redis for a full second.
     assert 600 <= found.count(200) <= 600 + decided_alone(three) - before
@@ -88,20 +88,20 @@ def test_what_one_admits_the_others_know(place: Cluster, three: list[Gateway]) -
     host = place.host(app=LISTED_APP)
     caller = new_caller()
     for number, gateway in enumerate(three * 2):
-        (answer,) = ask(gateway, host.hostname, caller)
-        assert numbers(answer)[:2] == (600, 599 - number)
+        (answer,) = send_gets(gateway, host.hostname, caller)
+        assert rate_limit_values(answer)[:2] == (600, 599 - number)
     preflight = (caller, "Origin: https://a.example", "Access-Control-Request-Method: PUT")
     for gateway in three:
-        answer = gateway.ask(host.hostname, "/", "OPTIONS", *preflight)
+        answer = gateway.request(host.hostname, "/", "OPTIONS", *preflight)
         assert answer.status == 204
-        assert numbers(answer)[:2] == (600, 594)
+        assert rate_limit_values(answer)[:2] == (600, 594)
 
 
 def test_unknown_names_are_the_clusters(three: list[Gateway]) -> None:
     """6.4: the gateways share one counter for all unknown hostnames."""
     caller = new_caller()
     found = [
-        ask(three[number % 3], f"none-{number}.smart-app.test", caller)[0].status
+        send_gets(three[number % 3], f"none-{number}.smart-app.test", caller)[0].status
         for number in range(103)
     ]
     assert found == [404] * 100 + [429] * 3
@@ -114,9 +114,9 @@ def test_a_flood_of_refused_requests_never_reaches_the_store(
     host = place.host()
     caller = new_caller()
     gateway = three[0]
-    assert statuses(ask(gateway, host.hostname, caller, count=601)) == [200] * 600 + [429]
+    assert statuses(send_gets(gateway, host.hostname, caller, count=601)) == [200] * 600 + [429]
     before = metric(gateway, "smartgw_redis_checks_total")
-    assert set(statuses(ask(gateway, host.hostname, caller, count=200))) == {429}
+    assert set(statuses(send_gets(gateway, host.hostname, caller, count=200))) == {429}
     assert metric(gateway, "smartgw_redis_checks_total") == before
 
 
@@ -129,15 +129,15 @@ def test_apps_are_served_while_the_store_is_away(
     host = place.host()
     caller = new_caller()
     gateway = three[0]
-    assert numbers(ask(gateway, host.hostname, caller, count=3)[-1])[1] == 597
+    assert rate_limit_values(send_gets(gateway, host.hostname, caller, count=3)[-1])[1] == 597
     valkey.kill()
     try:
         wait_until(lambda: metric(gateway, "smartgw_redis_up") == 0)
         alone = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
-        answers = ask(gateway, host.hostname, caller, count=100)
+        answers = send_gets(gateway, host.hostname, caller, count=100)
         assert statuses(answers) == [200] * 100
         # The gateway still counts the requests that it admitted earlier.
-        assert numbers(answers[0])[1] == 596
+        assert rate_limit_values(answers[0])[1] == 596
         assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == alone + 100, (
             "none has waited"
         )
@@ -148,7 +148,7 @@ def test_apps_are_served_while_the_store_is_away(
         valkey.start()
     wait_until(lambda: metric(gateway, "smartgw_redis_up") == 1)
     # Redis has lost its data, but each gateway still counts the requests that it admitted.
-    assert statuses(ask(gateway, host.hostname, caller, count=500)).count(200) == 497
+    assert statuses(send_gets(gateway, host.hostname, caller, count=500)).count(200) == 497
 
 
 def test_a_store_that_is_slow_is_left_alone(
@@ -162,10 +162,10 @@ def test_a_store_that_is_slow_is_left_alone(
     gateway = three[0]
     relay.delay = 1.6
     try:
-        ask(gateway, host.hostname, caller)
+        send_gets(gateway, host.hostname, caller)
         wait_until(lambda: metric(gateway, "smartgw_redis_up") == 0)
         alone = metric(gateway, "smartgw_rate_limit_local_fallbacks_total")
-        assert statuses(ask(gateway, host.hostname, caller, count=50)) == [200] * 50
+        assert statuses(send_gets(gateway, host.hostname, caller, count=50)) == [200] * 50
         assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == alone + 50, (
             "none has waited"
         )
@@ -192,10 +192,10 @@ def test_a_client_that_leaves_while_it_waits(
             client.send(request.encode())
             time.sleep(0.02)
             client.send(b"nonsense\r\n")
-            answer = client.answer()
+            answer = client.read_response()
             assert answer.status == 400
-            assert numbers(answer)[0] == 600
+            assert rate_limit_values(answer)[0] == 600
     finally:
         valkey.thaw()
-    assert statuses(ask(gateway, host.hostname)) == [200]
+    assert statuses(send_gets(gateway, host.hostname)) == [200]
     assert "Traceback" not in gateway.log()

@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import PATIENCE
 from tests.support.tunnel_hosts import DialingHost, tunneled
 from tests.support.upstreams import GUID, HANDSHAKE, Connection, Request, Script, each
@@ -84,7 +84,7 @@ def served(cluster: Cluster, gateway: Gateway, kind: str, port: int) -> Iterator
             yield f"{app}.{BASE_DOMAIN}"
     else:
         with DialingHost(cluster, app, host_id, port, f"http://127.0.0.1:{gateway.port}"):
-            wait_until(lambda: len(gateway.known(host_id)["tunnels"]) == 2)
+            wait_until(lambda: len(gateway.host_record(host_id)["tunnels"]) == 2)
             yield f"{app}.{BASE_DOMAIN}"
 
 
@@ -107,7 +107,7 @@ def counted(gateway: Gateway, what: str, limit: str) -> int:
     return sum(int(line.removeprefix(prefix)) for line in lines if line.startswith(prefix))
 
 
-def assert_named(gateway: Gateway, answer: Answer, reason: str, limit: str) -> None:
+def assert_named(gateway: Gateway, answer: RawResponse, reason: str, limit: str) -> None:
     """Check that the error, a metric and the status name a limit."""
     error = json.loads(answer.body)["error"]
     assert (answer.status, error["reason"]) == (503, reason)
@@ -132,11 +132,11 @@ def test_streams_leave_room_for_pages(
         for _ in range(10 * LIMIT):
             assert open_stream(stack, gateway, HANDSHAKE.format(hostname=hostname).encode()) == 101
             assert open_stream(stack, gateway, get(hostname, "/events")) == 200
-        assert gateway.ask(hostname).body == b"page"
+        assert gateway.request(hostname).body == b"page"
         # Streams of other types stop counting once they have been open for a while.
         for _ in range(2 * LIMIT):
             assert open_stream(stack, gateway, get(hostname, "/feed")) == 200
-        wait_until(lambda: gateway.ask(hostname).body == b"page")
+        wait_until(lambda: gateway.request(hostname).body == b"page")
 
 
 @pytest.mark.slow
@@ -153,7 +153,7 @@ def test_a_host_holds_5000_websockets(cluster: Cluster, app_port: int, kind: str
         handshake = HANDSHAKE.format(hostname=hostname).encode()
         for number in range(5_000):
             assert open_stream(stack, gateway, handshake, number) == 101
-        assert {gateway.ask(hostname).body for _ in range(100)} == {b"page"}
+        assert {gateway.request(hostname).body for _ in range(100)} == {b"page"}
         wait_until(
             lambda: b"\nsmartgw_upgraded_connections 5000\n" in gateway.internal("/metrics")[1]
         )
@@ -175,7 +175,7 @@ def test_a_full_tunnel_names_its_limit(cluster: Cluster, gateway: Gateway) -> No
     ended = threading.Event()
     with tunneled(cluster, gateway, script=each(answer)) as host, ExitStack() as stack:
         stack.callback(release.set)
-        wait_until(lambda: len(gateway.known(host.host_id)["tunnels"]) == 2)
+        wait_until(lambda: len(gateway.host_record(host.host_id)["tunnels"]) == 2)
         for _ in range(LIMIT):
             assert open_stream(stack, gateway, get(host.hostname, "/events")) == 200
         ended.set()
@@ -183,7 +183,7 @@ def test_a_full_tunnel_names_its_limit(cluster: Cluster, gateway: Gateway) -> No
         for _ in range(2 * LIMIT):
             stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 3 * LIMIT)
-        assert_named(gateway, gateway.ask(host.hostname), "saturated", "tunnels.max_streams")
+        assert_named(gateway, gateway.request(host.hostname), "saturated", "tunnels.max_streams")
 
 
 def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None:
@@ -208,7 +208,7 @@ def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None
         client.send(get(host.hostname, "/"))
         while not client.readable(0.05):
             upload.send(b"x")
-        assert_named(gateway, client.answer(), "overloaded", "upstream.max_connections_per_host")
+        assert_named(gateway, client.read_response(), "overloaded", "upstream.max_connections_per_host")
         assert counted(gateway, "delayed", "upstream.max_connections_per_host") == 1
 
 
@@ -218,7 +218,7 @@ def test_the_limit_of_an_address_is_named(cluster: Cluster) -> None:
         stack.callback(gateway.stop)
         for _ in range(4):
             client = stack.enter_context(Downstream(gateway.public, source="127.1.0.1"))
-        assert_named(gateway, client.answer(), "overloaded", "limits.connections_per_address")
+        assert_named(gateway, client.read_response(), "overloaded", "limits.connections_per_address")
 
 
 def test_the_limit_of_another_cluster_is_named(tmp_path: Path) -> None:
@@ -233,6 +233,6 @@ def test_the_limit_of_another_cluster_is_named(tmp_path: Path) -> None:
         for _ in range(2):
             stack.enter_context(owner.downstream()).send(get(hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 2)
-        answer = clusters.gateways["c1"].ask(hostname, "/", "POST")
+        answer = clusters.gateways["c1"].request(hostname, "/", "POST")
         assert_named(owner, answer, "overloaded", "limits.requests")
         assert b"in cluster c2" in answer.body

@@ -46,7 +46,7 @@ def test_pipelined_requests_take_turns_with_others(cramped: Gateway, access_log:
     request = "GET /{} HTTP/1.1\r\nHost: q\r\n\r\n"
     for client in (many, one):
         client.send(request.format("known").encode())
-        assert client.answer().status == 404
+        assert client.read_response().status == 404
     # Both clients' data is in the socket buffers before the gateway reads either.
     cramped.signal(signal.SIGSTOP)
     try:
@@ -54,9 +54,9 @@ def test_pipelined_requests_take_turns_with_others(cramped: Gateway, access_log:
         one.send(request.format("one").encode())
     finally:
         cramped.signal(signal.SIGCONT)
-    assert one.answer().status == 404
+    assert one.read_response().status == 404
     for _ in range(1_500):
-        assert many.answer().status == 404
+        assert many.read_response().status == 404
     wait_until(lambda: paths(access_log).count("/many") == 1_500)
     assert paths(access_log).index("/one") - paths(access_log).index("/many") < 100
     many.close()
@@ -73,7 +73,7 @@ def test_tiny_chunks_take_turns(before: bytes) -> None:
     calls = 0
     while late:
         known = body.chunks
-        _, _, late = turns.feed(body, late, 0)
+        _, _, late = turns.feed_chunks(body, late, 0)
         assert body.chunks - known < MANY
         calls += 1
     assert calls > 5
@@ -83,7 +83,7 @@ def test_large_chunks_need_no_turns() -> None:
     """3.6: slicing does not slow down an ordinary upload."""
     body = ChunkedBody(Bounds())
     data = (b"10000\r\n" + bytes(0x10000) + b"\r\n") * 4
-    payload, end, late = turns.feed(body, data, 0)
+    payload, end, late = turns.feed_chunks(body, data, 0)
     assert (len(payload), end, late) == (4 * 0x10000, len(data), b"")
 
 
@@ -110,13 +110,13 @@ def test_costly_work_takes_turns_by_address() -> None:
     soon: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
-    queue = turns.TurnQueue(loop, lambda: 0.0)
+    queue = turns.FairScheduler(loop, lambda: 0.0)
 
     class Work:
         def __init__(self, name: str) -> None:
             self.name = name
 
-        def go_on(self) -> None:
+        def run_step(self) -> None:
             seen.append(self.name)
 
     gone = Work("gone")
@@ -140,12 +140,12 @@ def test_work_that_leads_to_nothing_rests_between_its_turns() -> None:
     later: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append, call_later=lambda _, do: later.append(do))
-    queue = turns.TurnQueue(loop, lambda: len(seen))
+    queue = turns.FairScheduler(loop, lambda: len(seen))
 
     class Work(str):
         __slots__ = ()
 
-        def go_on(self) -> None:
+        def run_step(self) -> None:
             seen.append(self[0])
             if self[0] == "g":
                 queue.credit("g")
@@ -171,7 +171,7 @@ def test_the_slow_lane_never_goes_first_twice() -> None:
     soon: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
-    queue = turns.TurnQueue(loop, lambda: 0.0)
+    queue = turns.FairScheduler(loop, lambda: 0.0)
     for holder in "b" * 9:
         queue.add(holder, Mock(go_on=partial(seen.append, holder)))
     for _ in range(3):
@@ -188,7 +188,7 @@ def test_a_connection_that_has_ended_waits_for_no_turn() -> None:
     limit.
     """
     listening = Mock(bounds=Bounds(), deadlines=TimeoutsConfig(), loop=Mock(time=lambda: 0.0))
-    listening.turns = turns.TurnQueue(listening.loop)
+    listening.turns = turns.FairScheduler(listening.loop)
     connection = Http2Connection(listening, Mock(peer="192.0.2.1"))
     connection.take_over(Mock(), PREFACE + frame(SETTINGS, 0, 0) * 100)
     connection.connection_lost(None)
@@ -218,12 +218,12 @@ def test_turns_change_nothing(chunks: list[bytes], start: int, size: int) -> Non
         if body.done:
             rest += data
             continue
-        payload, end, late = turns.feed(body, data, 0)
+        payload, end, late = turns.feed_chunks(body, data, 0)
         found += payload
         while late:
             assert end == len(data)
             data = late
-            payload, end, late = turns.feed(body, data, 0)
+            payload, end, late = turns.feed_chunks(body, data, 0)
             found += payload
         rest += data[end:]
     assert (found, body.done, rest) == (expected, True, b"GET /next")
@@ -241,7 +241,7 @@ def test_floods_of_interim_answers_end(gateway: Gateway, make_host: MakeHost) ->
     host = make_host(each(script))
     with gateway.downstream() as client:
         client.send(f"GET /flood HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        answer = client.answer()
+        answer = client.read_response()
     assert answer.status == 502
     assert len(answer.interim) <= 64
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200

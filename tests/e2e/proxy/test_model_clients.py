@@ -14,9 +14,9 @@ import pytest
 from smartgw.commands.main import main
 from smartgw.features.metering.data.model_list import MAX_BYTES
 from tests.support.api_keys import make_key
-from tests.support.budget_gateway import CHAT, Metered, stream
+from tests.support.budget_gateway import CHAT, BudgetGateway, stream
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.upstreams import Connection
 
 ACCOUNT_HEADERS = (
@@ -51,17 +51,17 @@ def serve(connection: Connection) -> None:
 
 
 @pytest.fixture(scope="module")
-def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
-    with Metered(tmp_path_factory.mktemp("clients")) as metered:
+def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BudgetGateway]:
+    with BudgetGateway(tmp_path_factory.mktemp("clients")) as metered:
         yield metered
 
 
 @pytest.fixture(scope="module")
-def host(metered: Metered) -> Host:
+def host(metered: BudgetGateway) -> Host:
     return metered.app(serve, callers=["anyone", "keys"], exposure="public")
 
 
-def catalog(metered: Metered, host: Host, **record: Any) -> str:
+def catalog(metered: BudgetGateway, host: Host, **record: Any) -> str:
     """Return the app id of a new catalog with the models `small` and `large`."""
     app = metered.cluster.new_app()
     models = {name: [{"id": "gpu", "app": host.app}] for name in ("small", "large")}
@@ -69,28 +69,28 @@ def catalog(metered: Metered, host: Host, **record: Any) -> str:
     return app
 
 
-def post(metered: Metered, app: str, body: object, *lines: str, path: str = CHAT) -> Answer:
+def post(metered: BudgetGateway, app: str, body: object, *lines: str, path: str = CHAT) -> RawResponse:
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
-    return metered.gateway.ask(f"{app}.{BASE_DOMAIN}", path, "POST", *lines, body=data)
+    return metered.gateway.request(f"{app}.{BASE_DOMAIN}", path, "POST", *lines, body=data)
 
 
-def get(metered: Metered, app: str, path: str, *lines: str) -> Answer:
-    return metered.gateway.ask(f"{app}.{BASE_DOMAIN}", path, "GET", *lines)
+def get(metered: BudgetGateway, app: str, path: str, *lines: str) -> RawResponse:
+    return metered.gateway.request(f"{app}.{BASE_DOMAIN}", path, "GET", *lines)
 
 
-def key_for(metered: Metered, app: str, model: str) -> str:
+def key_for(metered: BudgetGateway, app: str, model: str) -> str:
     """Return an Authorization header with a new key that is restricted to one model."""
     _, key = make_key(metered.gateway, app, models=[model])
     line = f"Authorization: Bearer {key}"
-    wait_until(lambda: get(metered, app, "/v1/models", line).status == 200, what="the key")
+    wait_until(lambda: get(metered, app, "/v1/models", line).status == 200, description="the key")
     return line
 
 
-def message(answer: Answer) -> str:
+def message(answer: RawResponse) -> str:
     return str(json.loads(answer.body)["error"]["message"])
 
 
-def test_each_catalog_has_its_own_salt_in_the_body(metered: Metered, host: Host) -> None:
+def test_each_catalog_has_its_own_salt_in_the_body(metered: BudgetGateway, host: Host) -> None:
     """13.19: the salt is added for every operation that an engine may cache."""
     salts = []
     for app in (catalog(metered, host), catalog(metered, host)):
@@ -102,7 +102,7 @@ def test_each_catalog_has_its_own_salt_in_the_body(metered: Metered, host: Host)
     assert len(set(salts)) == 2
 
 
-def test_a_client_cannot_choose_its_salt(metered: Metered, host: Host) -> None:
+def test_a_client_cannot_choose_its_salt(metered: BudgetGateway, host: Host) -> None:
     """13.19: a client's salt is ignored regardless of its spelling, position or type."""
     app = catalog(metered, host)
     for body in (
@@ -126,7 +126,7 @@ def test_a_client_cannot_choose_its_salt(metered: Metered, host: Host) -> None:
 
 
 def test_models_set_says_that_some_engines_share_their_cache(
-    metered: Metered,
+    metered: BudgetGateway,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -141,7 +141,7 @@ def test_models_set_says_that_some_engines_share_their_cache(
     assert "cache_salt" not in capsys.readouterr().out
 
 
-def test_error_messages_give_the_reason_with_actual_values(metered: Metered, host: Host) -> None:
+def test_error_messages_give_the_reason_with_actual_values(metered: BudgetGateway, host: Host) -> None:
     """14.19: the details must be in `message`, because the SDKs show nothing else."""
     app = catalog(metered, host, callers=["keys"], budget={"caller": 5_000})
     key = key_for(metered, app, "small")
@@ -157,28 +157,28 @@ def test_error_messages_give_the_reason_with_actual_values(metered: Metered, hos
     assert "choose one of 'large', 'small'" in message(unknown)
 
 
-def test_token_headers_describe_the_tightest_budget(metered: Metered, host: Host) -> None:
+def test_token_headers_describe_the_tightest_budget(metered: BudgetGateway, host: Host) -> None:
     """14.19: the headers use OpenAI's format and are also set on a 429."""
     answer = post(metered, catalog(metered, host, budget={"app": 6_000}), {"max_tokens": 2_900})
-    assert answer.one("x-ratelimit-limit-tokens") == "6000"
-    assert 3_000 < int(answer.one("x-ratelimit-remaining-tokens")) < 3_100
-    assert answer.one("x-ratelimit-reset-tokens") == "30s"
+    assert answer.header("x-ratelimit-limit-tokens") == "6000"
+    assert 3_000 < int(answer.header("x-ratelimit-remaining-tokens")) < 3_100
+    assert answer.header("x-ratelimit-reset-tokens") == "30s"
 
     daily = catalog(metered, host, budget={"day": 1_000})
 
-    def rejected() -> Answer | None:
+    def rejected() -> RawResponse | None:
         answer = post(metered, daily, {"max_tokens": 500})
         return answer if answer.status == 429 else None
 
     answer = next(filter(None, (rejected() for _ in range(4))))  # a day may end in between
-    assert answer.one("x-ratelimit-limit-tokens") == "1000"
-    assert answer.one("x-ratelimit-remaining-tokens") == "100"
-    assert re.fullmatch(r"(\d+h)?(\d+m)?\d+s", answer.one("x-ratelimit-reset-tokens"))
+    assert answer.header("x-ratelimit-limit-tokens") == "1000"
+    assert answer.header("x-ratelimit-remaining-tokens") == "100"
+    assert re.fullmatch(r"(\d+h)?(\d+m)?\d+s", answer.header("x-ratelimit-reset-tokens"))
     assert "the caller's daily budget has 100 of 1,000 left" in message(answer)
 
 
 @pytest.mark.parametrize("is_catalog", [True, False])
-def test_a_key_sees_only_its_models(metered: Metered, host: Host, is_catalog: bool) -> None:
+def test_a_key_sees_only_its_models(metered: BudgetGateway, host: Host, is_catalog: bool) -> None:
     """14.9: other models appear not to exist."""
     app = catalog(metered, host, callers=["anyone", "keys"]) if is_catalog else host.app
     key = key_for(metered, app, "sm*")
@@ -198,25 +198,25 @@ def test_a_key_sees_only_its_models(metered: Metered, host: Host, is_catalog: bo
 
 
 @pytest.mark.parametrize("is_catalog", [True, False])
-def test_account_headers_do_not_pass(metered: Metered, host: Host, is_catalog: bool) -> None:
+def test_account_headers_do_not_pass(metered: BudgetGateway, host: Host, is_catalog: bool) -> None:
     """14.25: account headers are removed from both requests and responses."""
     app = catalog(metered, host) if is_catalog else host.app
     sent = "OpenAI-Organization: other", "openai_project: other", "anthropic-beta: tools"
     answer = post(metered, app, {}, *sent)
-    assert [name for name in ACCOUNT_HEADERS if answer.all(name.lower())] == []
-    assert [name for name in OTHER_HEADERS if not answer.all(name.lower())] == []
+    assert [name for name in ACCOUNT_HEADERS if answer.header_values(name.lower())] == []
+    assert [name for name in OTHER_HEADERS if not answer.header_values(name.lower())] == []
     assert b"other" not in host.upstream.requests[-1].head
     assert host.upstream.requests[-1].one("anthropic-beta") == "tools"
 
 
-def test_the_sticky_cookie_passes_and_other_apps_are_unaffected(metered: Metered) -> None:
+def test_the_sticky_cookie_passes_and_other_apps_are_unaffected(metered: BudgetGateway) -> None:
     """14.25: the sticky cookie is allowed because the operator configured it."""
     host = metered.app(serve, sticky={"cookie": "server"})
-    cookies = post(metered, host.app, {}).all("set-cookie")
+    cookies = post(metered, host.app, {}).header_values("set-cookie")
     assert b"server=1" in cookies
     assert b"a=1" not in cookies
     host = metered.app(serve, protocol="http", budget={"caller": 100})
     answer = post(metered, host.app, {}, "OpenAI-Project: own")
-    assert answer.one("openai-organization") == "a=1"
-    assert not answer.all("x-ratelimit-limit-tokens")
+    assert answer.header("openai-organization") == "a=1"
+    assert not answer.header_values("x-ratelimit-limit-tokens")
     assert host.upstream.requests[-1].one("openai-project") == "own"

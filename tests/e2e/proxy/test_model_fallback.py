@@ -12,10 +12,10 @@ import pytest
 
 from smartgw.commands.main import main
 from tests.support.api_keys import make_key, register
-from tests.support.budget_gateway import CHAT, left_of
+from tests.support.budget_gateway import CHAT, remaining_budget
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.tunnel_hosts import tunneled
 from tests.support.upstreams import Connection
 
@@ -93,32 +93,32 @@ class Models:
         hostname = f"{app}.{BASE_DOMAIN}"
 
         def lists(gateway: Gateway) -> bool:
-            return gateway.ask(hostname, "/v1/models").status == 200
+            return gateway.request(hostname, "/v1/models").status == 200
 
         for gateway in self.clusters.gateways.values():
             wait_until(partial(lists, gateway))
         return hostname
 
-    def call(self, hostname: str, path: str = CHAT, **fields: Any) -> tuple[Answer, list[str]]:
+    def call(self, hostname: str, path: str = CHAT, **fields: Any) -> tuple[RawResponse, list[str]]:
         """Return the response to a call, and the hosts that received the call."""
         self.received.clear()
         body = json.dumps({"model": "m", **fields}).encode()
-        answer = self.gateway.ask(hostname, path, "POST", body=body)
+        answer = self.gateway.request(hostname, path, "POST", body=body)
         return answer, [name for name, _ in self.received]
 
     def route(self, hostname: str, path: str = CHAT, **fields: Any) -> tuple[int, list[str]]:
         answer, hosts = self.call(hostname, path, **fields)
         return answer.status, hosts
 
-    def logged(self, answer: Answer) -> dict[str, Any]:
+    def logged(self, answer: RawResponse) -> dict[str, Any]:
         """Return the first cluster's access log entry for a response, once it is written."""
         log = self.clusters.folder / "access.log"
 
         def entries() -> list[str]:
             complete = log.read_text().split("\n")[:-1]
-            return [line for line in complete if answer.one("x-request-id") in line]
+            return [line for line in complete if answer.header("x-request-id") in line]
 
-        wait_until(entries, what="the access log")
+        wait_until(entries, description="the access log")
         entry: dict[str, Any] = json.loads(entries()[0])
         return entry
 
@@ -128,9 +128,9 @@ class Models:
         """
         self.failing = {name: refusing(503) for name, at in HOSTS.items() if at != cluster}
         gateway = self.clusters.gateways[cluster]
-        answer = gateway.ask(hostname, "/v1/tokenize", "POST", body=b'{"model": "m"}')
+        answer = gateway.request(hostname, "/v1/tokenize", "POST", body=b'{"model": "m"}')
         assert HOSTS[json.loads(answer.body)["host"]] == cluster
-        return DAY - left_of(answer, "caller-day") - 1
+        return DAY - remaining_budget(answer, "caller-day") - 1
 
 
 @pytest.fixture(scope="module")
@@ -255,7 +255,7 @@ def test_a_caller_who_provokes_a_500_diverts_only_its_own_calls(models: Models) 
 
     def first_host_with_key() -> list[str]:
         models.received.clear()
-        models.gateway.ask(
+        models.gateway.request(
             hostname, CHAT, "POST", f"Authorization: Bearer {key}", body=b'{"model": "m"}'
         )
         return [name for name, _ in models.received]
@@ -277,7 +277,7 @@ def test_a_host_reads_a_body_as_the_gateway_did(
 ) -> None:
     body = b'{"model": "m", "user": "&model=other&max_tokens=99999&cache_salt=mine&"}'
     header = f"Content-Type: {content_type}"
-    assert models.gateway.ask(models.catalog(app), CHAT, "POST", header, body=body).status == 200
+    assert models.gateway.request(models.catalog(app), CHAT, "POST", header, body=body).status == 200
     assert models.content_types == [b"application/json"]
 
 
@@ -303,8 +303,8 @@ def test_the_caller_gets_the_last_real_answer(models: Models, last: str) -> None
     models.failing = {"a": refusing(503), last: refusing(429, retry_after=77)}
     answer, hosts = models.call(hostname)
     assert (answer.status, hosts) == (429, ["a", last])
-    assert (answer.one("retry-after"), answer.body) == ("77", b'{"error": "declined with 429"}')
-    assert not answer.all("x-smartgw-answer")
+    assert (answer.header("retry-after"), answer.body) == ("77", b'{"error": "declined with 429"}')
+    assert not answer.header_values("x-smartgw-answer")
     entry = models.logged(answer)
     assert (entry["upstream"], entry["cluster"], entry["reason"]) == ("d1", HOSTS[last], None)
     models.failing = dict.fromkeys(HOSTS, refusing_in_chunks(b"Loading ", b"model"))
@@ -316,7 +316,7 @@ def test_a_dropped_call_that_no_other_server_takes_is_reported_as_sent(models: M
     hostname = models.catalog("a", "nobody")
     models.failing["a"] = Connection.reset
     answer, hosts = models.call(hostname)
-    assert (answer.status, answer.one("x-smartgw-request-sent"), hosts) == (502, "full", ["a"])
+    assert (answer.status, answer.header("x-smartgw-request-sent"), hosts) == (502, "full", ["a"])
 
 
 @pytest.mark.parametrize("first", ["a", "far"])
@@ -384,9 +384,9 @@ def test_a_stored_call_is_not_sent_again_to_correct_its_cap(
     hostname = models.catalog(host, "b")
     models.failing[host] = small_context(models)
     answer, hosts = models.call(hostname, path, **fields)
-    assert (answer.status, answer.one("x-should-retry"), hosts) == (400, "true", [host])
+    assert (answer.status, answer.header("x-should-retry"), hosts) == (400, "true", [host])
     answer, hosts = models.call(hostname, path, **fields)
-    assert (answer.status, answer.one("x-smartgw-output-cap"), hosts) == (200, "990", [host])
+    assert (answer.status, answer.header("x-smartgw-output-cap"), hosts) == (200, "990", [host])
     assert models.route(hostname, path, user="another call", **fields) == (200, [host])
     assert models.spent(hostname, HOSTS[host]) == 1 + 2 * USED
 
@@ -495,7 +495,7 @@ def test_usage_counts_each_call_once(models: Models) -> None:
         return {app: found[app] for app in expected if app in found}
 
     # The peer answered the last call, so its earlier attempts are in the report by then.
-    wait_until(lambda: counted().keys() == expected.keys(), what="the usage of both clusters")
+    wait_until(lambda: counted().keys() == expected.keys(), description="the usage of both clusters")
     assert counted() == expected
 
 

@@ -42,7 +42,7 @@ class TunnelHost(Sidecar):
     def ready(self) -> bool:
         if self.gateway.state(self.host_id) != "healthy":
             return False
-        self.gateway.in_table()
+        self.gateway.wait_for_routing_table()
         return True
 
 
@@ -86,11 +86,11 @@ def test_an_allowed_upgrade_works(
     gateway, hostnames = site
     with gateway.downstream() as client:
         client.send(handshake(method, "/", hostnames[way]))
-        answer = client.answer()
-        assert (answer.status, answer.one("upgrade")) == (101, PROTOCOL)
-        assert answer.one("x-method") == method
+        answer = client.read_response()
+        assert (answer.status, answer.header("upgrade")) == (101, PROTOCOL)
+        assert answer.header("x-method") == method
         client.send(b"ping")
-        assert client.take(4) == b"PING"
+        assert client.read_exactly(4) == b"PING"
 
 
 @pytest.mark.parametrize("way", ["sidecar", "tunnel", "urls"])
@@ -99,7 +99,7 @@ def test_only_a_matching_101_switches(site: tuple[Gateway, dict[str, str]], way:
     gateway, hostnames = site
     with gateway.downstream() as client:
         client.send(handshake("POST", "/ignore", hostnames[way]))
-        answer = client.answer()
+        answer = client.read_response()
         assert (answer.status, answer.body) == (200, b"plain")
         client.send(handshake("POST", "/wrong", hostnames[way]))
-        assert client.answer().status == 502
+        assert client.read_response().status == 502

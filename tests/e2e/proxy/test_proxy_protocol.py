@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.transport.downstream.proxy_protocol import ProxyHeader, ProxyHeaderRefused, read
+from smartgw.transport.downstream.proxy_protocol import ProxyHeader, InvalidProxyHeader, parse_proxy_header
 from tests.support.gateway import Cluster, Gateway, MakeHost
 
 SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
@@ -38,9 +38,9 @@ GOOD = [
 def test_headers(header: bytes, client: str | None) -> None:
     """3.5: PROXY protocol v1 and v2 headers provide the client's address."""
     local = header == version_2("192.0.2.1", command=0)
-    assert read(header + b"GET /") == ProxyHeader(client, len(header), local)
+    assert parse_proxy_header(header + b"GET /") == ProxyHeader(client, len(header), local)
     for end in range(len(header)):
-        assert read(header[:end]) is None
+        assert parse_proxy_header(header[:end]) is None
 
 
 BAD = [
@@ -63,16 +63,16 @@ BAD = [
 @pytest.mark.parametrize("data", BAD)
 def test_malformed_headers(data: bytes) -> None:
     """3.5: anything that is not a valid PROXY header is rejected."""
-    with pytest.raises(ProxyHeaderRefused):
-        read(data)
+    with pytest.raises(InvalidProxyHeader):
+        parse_proxy_header(data)
 
 
 @given(st.binary(max_size=80), st.sampled_from([b"", b"PROXY ", b"PROXY TCP4 ", SIGNATURE]))
 def test_nothing_else_is_raised(data: bytes, start: bytes) -> None:
     """3.5: any input is parsed as a complete header, treated as incomplete, or rejected."""
     try:
-        header = read(start + data)
-    except ProxyHeaderRefused:
+        header = parse_proxy_header(start + data)
+    except InvalidProxyHeader:
         return
     assert header is None or header.size <= len(start + data)
 
@@ -99,7 +99,7 @@ def test_the_told_client_is_the_client(
             f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n"
             "X-Forwarded-For: 203.0.113.9\r\n\r\n".encode(),
         )
-        assert downstream.answer().status == 200
+        assert downstream.read_response().status == 200
     assert host.upstream.requests[-1].one("x-forwarded-for") == client
 
 
@@ -130,7 +130,7 @@ def test_whom_the_balancer_does_not_know_is_not_trusted(
     host = make_host()
     with behind_balancer.downstream() as downstream:
         downstream.send(header, f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{FORGED}\r\n".encode())
-        assert downstream.answer().status == 200
+        assert downstream.read_response().status == 200
     (request,) = host.upstream.requests
     assert b"203.0.113.9" not in request.head
     assert b"forged.test" not in request.head
@@ -152,7 +152,7 @@ def test_nothing_breaks_out_of_what_a_trusted_proxy_passes_on(
             f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\nX-Forwarded-For: 1.2.3.4\r\n"
             f'X-Forwarded-Host: {told}\r\nForwarded: for=9.9.9.9;host="x\r\n\r\n'.encode(),
         )
-        assert downstream.answer().status == 200
+        assert downstream.read_response().status == 200
     (request,) = host.upstream.requests
     forwarded = f"for=1.2.3.4;host={host.hostname};proto=http"
     assert request.all("forwarded") == [forwarded.encode()]

@@ -14,8 +14,8 @@ from tests.support.api import issuer as issuing
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
 from tests.support.generations import metric
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.rate_limits import ask, new_caller, numbers, statuses
-from tests.support.raw_http import Answer
+from tests.support.rate_limits import send_gets, new_caller, rate_limit_values, statuses
+from tests.support.raw_http import RawResponse
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, answering, each
 
 # These limits are exhausted quickly and stay exhausted for the rest of a test.
@@ -92,24 +92,24 @@ def test_600_pass_and_the_next_is_told_how_long(place: Cluster, usual: Gateway) 
     """
     host = place.host()
     caller = new_caller()
-    answers = ask(usual, host.hostname, caller, count=600)
+    answers = send_gets(usual, host.hostname, caller, count=600)
     assert statuses(answers) == [200] * 600
-    assert [numbers(answer)[:2] for answer in answers] == [(600, n) for n in range(599, -1, -1)]
-    (refused,) = ask(usual, host.hostname, caller)
+    assert [rate_limit_values(answer)[:2] for answer in answers] == [(600, n) for n in range(599, -1, -1)]
+    (refused,) = send_gets(usual, host.hostname, caller)
     assert refused.status == 429
-    assert numbers(refused)[:2] == (600, 0)
-    wait = int(refused.one("retry-after"))
+    assert rate_limit_values(refused)[:2] == (600, 0)
+    wait = int(refused.header("retry-after"))
     assert 1 <= wait <= 60
-    assert numbers(refused)[2] == wait
+    assert rate_limit_values(refused)[2] == wait
     assert len(host.upstream.requests) == 600
 
 
 def used_up(gateway: Gateway, host: Host, caller: str) -> int:
     """Send requests until one is rejected, and return its Retry-After in seconds."""
     for _ in range(1_000):
-        (answer,) = ask(gateway, host.hostname, caller)
+        (answer,) = send_gets(gateway, host.hostname, caller)
         if answer.status == 429:
-            wait = int(answer.one("retry-after"))
+            wait = int(answer.header("retry-after"))
             assert 1 <= wait <= 2
             return wait
     raise AssertionError("never refused")
@@ -120,7 +120,7 @@ def test_the_promise_is_true(place: Cluster, brief: Gateway) -> None:
     host = place.host()
     caller = new_caller()
     time.sleep(used_up(brief, host, caller))
-    assert statuses(ask(brief, host.hostname, caller)) == [200]
+    assert statuses(send_gets(brief, host.hostname, caller)) == [200]
 
 
 def test_refused_requests_are_not_counted(place: Cluster, brief: Gateway) -> None:
@@ -129,37 +129,37 @@ def test_refused_requests_are_not_counted(place: Cluster, brief: Gateway) -> Non
     caller = new_caller()
     until = used_up(brief, host, caller) + time.monotonic()
     while time.monotonic() < until:
-        if statuses(ask(brief, host.hostname, caller)) == [200]:
+        if statuses(send_gets(brief, host.hostname, caller)) == [200]:
             return
         time.sleep(0.02)
-    assert statuses(ask(brief, host.hostname, caller)) == [200]
+    assert statuses(send_gets(brief, host.hostname, caller)) == [200]
 
 
 def test_a_429_tells_a_program_and_a_person_what_to_do(place: Cluster, short: Gateway) -> None:
     """6.3: the JSON or HTML body names the limit and says how long to wait."""
     host = place.host()
     caller = new_caller()
-    ask(short, host.hostname, caller, count=20)
-    (refused,) = ask(short, host.hostname, caller)
+    send_gets(short, host.hostname, caller, count=20)
+    (refused,) = send_gets(short, host.hostname, caller)
     error = json.loads(refused.body)["error"]
-    wait = int(refused.one("retry-after"))
+    wait = int(refused.header("retry-after"))
     assert (error["status"], error["reason"], error["retry_after"]) == (429, "rate_limited", wait)
     assert error["detail"] == (
         f"the rate limit for this app is 20 requests in 60 s; retry in {wait} s"
     )
-    assert error["request_id"] == refused.one("x-request-id")
-    (page,) = ask(short, host.hostname, caller, "Accept: text/html")
-    assert page.one("content-type").startswith("text/html")
+    assert error["request_id"] == refused.header("x-request-id")
+    (page,) = send_gets(short, host.hostname, caller, "Accept: text/html")
+    assert page.header("content-type").startswith("text/html")
     assert b"retry in" in page.body
-    assert page.one("cache-control") == "no-store"
+    assert page.header("cache-control") == "no-store"
 
 
 def test_each_app_has_a_window(place: Cluster, short: Gateway) -> None:
     """R05: exhausting the limit for one app does not affect the limit for another."""
     one, other = place.host(), place.host()
     caller = new_caller()
-    assert statuses(ask(short, one.hostname, caller, count=21)) == [200] * 20 + [429]
-    assert numbers(ask(short, other.hostname, caller)[0])[:2] == (20, 19)
+    assert statuses(send_gets(short, one.hostname, caller, count=21)) == [200] * 20 + [429]
+    assert rate_limit_values(send_gets(short, other.hostname, caller)[0])[:2] == (20, 19)
 
 
 @pytest.mark.parametrize(
@@ -177,9 +177,9 @@ def test_who_is_one_caller(
 ) -> None:
     """6.1: IPv6 clients are grouped by /48. IPv4-mapped and NAT64 addresses count as IPv4."""
     host = place.host()
-    ask(usual, host.hostname, f"X-Forwarded-For: {one}")
-    (answer,) = ask(usual, host.hostname, f"X-Forwarded-For: {other}")
-    assert numbers(answer)[1] == (598 if shared else 599)
+    send_gets(usual, host.hostname, f"X-Forwarded-For: {one}")
+    (answer,) = send_gets(usual, host.hostname, f"X-Forwarded-For: {other}")
+    assert rate_limit_values(answer)[1] == (598 if shared else 599)
 
 
 def test_a_client_cannot_say_that_it_is_another(place: Cluster) -> None:
@@ -188,7 +188,7 @@ def test_a_client_cannot_say_that_it_is_another(place: Cluster) -> None:
     try:
         host = place.host()
         fields = [f"X-Forwarded-For: 203.0.113.{n}" for n in range(21)]
-        found = [ask(gateway, host.hostname, field)[0].status for field in fields]
+        found = [send_gets(gateway, host.hostname, field)[0].status for field in fields]
         assert found == [200] * 20 + [429]
     finally:
         gateway.stop()
@@ -198,9 +198,9 @@ def test_an_app_has_a_limit_of_its_own(place: Cluster, short: Gateway) -> None:
     """6.1: an app's own limit overrides the default."""
     host = place.host(app=SMALL_APP)
     caller = new_caller()
-    answers = ask(short, host.hostname, caller, count=4)
+    answers = send_gets(short, host.hostname, caller, count=4)
     assert statuses(answers) == [200, 200, 200, 429]
-    assert numbers(answers[0])[:2] == (3, 2)
+    assert rate_limit_values(answers[0])[:2] == (3, 2)
 
 
 # ---- unknown hostnames ----
@@ -209,11 +209,11 @@ def test_an_app_has_a_limit_of_its_own(place: Cluster, short: Gateway) -> None:
 def test_unknown_hostnames_share_one_window(short: Gateway) -> None:
     """R10: after too many requests for unknown hostnames, every unknown hostname gets a 429."""
     caller = new_caller()
-    answers = [ask(short, f"no-{n}.{BASE_DOMAIN}", caller)[0] for n in range(8)]
+    answers = [send_gets(short, f"no-{n}.{BASE_DOMAIN}", caller)[0] for n in range(8)]
     assert statuses(answers) == [404] * 6 + [429] * 2
-    assert [numbers(answer)[:2] for answer in answers[:6]] == [(6, n) for n in range(5, -1, -1)]
+    assert [rate_limit_values(answer)[:2] for answer in answers[:6]] == [(6, n) for n in range(5, -1, -1)]
     assert "unknown hostnames" in json.loads(answers[6].body)["error"]["detail"]
-    assert answers[6].one("retry-after")
+    assert answers[6].header("retry-after")
 
 
 def test_malformed_requests_keep_their_400(short: Gateway) -> None:
@@ -223,23 +223,23 @@ def test_malformed_requests_keep_their_400(short: Gateway) -> None:
     for left in (5, 4, 3, 2, 1, 0, 0, 0):
         with short.downstream() as client:
             client.send(request)
-            answer = client.answer()
+            answer = client.read_response()
         assert answer.status == 400
         # An unparsable request does not identify its client, so it counts against the proxy's
         # address.
-        assert numbers(answer)[0] == 6
-        assert numbers(answer)[1] <= left or left == 0
+        assert rate_limit_values(answer)[0] == 6
+        assert rate_limit_values(answer)[1] <= left or left == 0
 
 
 def test_a_million_names_are_one_window(place: Cluster, short: Gateway) -> None:
     """R11: unknown hostnames are neither stored nor used as metric labels."""
     caller = new_caller()
-    ask(short, "first.example", caller)
+    send_gets(short, "first.example", caller)
     time.sleep(1.1)  # the metric is updated once per second
     callers = metric(short, "smartgw_rate_limit_callers")
     with ThreadPoolExecutor(4) as pool:
         names = (f"n{number}.unknown.example" for number in range(400))
-        list(pool.map(lambda name: ask(short, name, caller), names))
+        list(pool.map(lambda name: send_gets(short, name, caller), names))
     time.sleep(1.1)
     assert metric(short, "smartgw_rate_limit_callers") <= callers + 1
     assert b"unknown.example" not in short.internal("/metrics")[1]
@@ -288,10 +288,10 @@ def test_every_answer_of_an_app_says_what_is_left(
     """
     script, status = ANSWERS[name]
     host = place.host(script)
-    (answer,) = ask(short, host.hostname, new_caller())
+    (answer,) = send_gets(short, host.hostname, new_caller())
     assert answer.status == status
-    assert numbers(answer)[:2] == (20, 19)
-    assert not answer.all("ratelimit-reset")
+    assert rate_limit_values(answer)[:2] == (20, 19)
+    assert not answer.header_values("ratelimit-reset")
 
 
 def test_an_upgrade_says_what_is_left(place: Cluster, short: Gateway) -> None:
@@ -304,9 +304,9 @@ def test_an_upgrade_says_what_is_left(place: Cluster, short: Gateway) -> None:
     host = place.host(each(upgrade))
     with short.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        answer = client.answer()
+        answer = client.read_response()
     assert answer.status == 101
-    assert numbers(answer)[0] == 20
+    assert rate_limit_values(answer)[0] == 20
 
 
 @pytest.mark.parametrize(
@@ -329,12 +329,12 @@ def test_every_answer_of_ours_says_what_is_left(
     host = place.host()
     host.stop()
     wait_until(lambda: short.state(host.host_id) != "healthy")
-    short.in_table()
+    short.wait_for_routing_table()
     with short.downstream() as client:
         client.send(f"{request_line}\r\nHost: {host.hostname}\r\n{fields}\r\n".encode())
-        answer = client.answer(request_line.partition(" ")[0])
+        answer = client.read_response(request_line.partition(" ")[0])
     assert answer.status == status
-    assert numbers(answer)[0] in (6, 20)
+    assert rate_limit_values(answer)[0] in (6, 20)
 
 
 def test_who_sends_no_request_in_time_is_told_too(place: Cluster) -> None:
@@ -349,11 +349,11 @@ def test_who_sends_no_request_in_time_is_told_too(place: Cluster) -> None:
     try:
         with gateway.downstream() as slow:
             slow.send(b"GET / HT")
-            assert numbers(slow.answer())[:2] == (6, 5)
+            assert rate_limit_values(slow.read_response())[:2] == (6, 5)
         with gateway.downstream(), gateway.downstream(), gateway.downstream() as shed:
-            answer = shed.answer()
+            answer = shed.read_response()
             assert answer.status == 503
-            assert numbers(answer)[:2] == (6, 5)
+            assert rate_limit_values(answer)[:2] == (6, 5)
     finally:
         gateway.stop()
 
@@ -363,32 +363,32 @@ def test_a_preflight_is_free(place: Cluster, short: Gateway) -> None:
     host = place.host(app=LISTED_APPS[0])
     caller = new_caller()
     fields = (caller, "Origin: https://a.example", "Access-Control-Request-Method: PUT")
-    ask(short, host.hostname, caller, count=18)
+    send_gets(short, host.hostname, caller, count=18)
     for _ in range(5):
-        answer = short.ask(host.hostname, "/", "OPTIONS", *fields)
+        answer = short.request(host.hostname, "/", "OPTIONS", *fields)
         assert answer.status == 204
-        assert numbers(answer)[:2] == (20, 2)
-    ask(short, host.hostname, caller, count=2)
-    assert short.ask(host.hostname, "/", "OPTIONS", *fields).status == 204
+        assert rate_limit_values(answer)[:2] == (20, 2)
+    send_gets(short, host.hostname, caller, count=2)
+    assert short.request(host.hostname, "/", "OPTIONS", *fields).status == 204
 
 
 def test_reset_is_0_when_nothing_is_counted(place: Cluster, short: Gateway) -> None:
     """6.2: Reset is 0 when nothing is counted."""
     host = place.host(app=LISTED_APPS[1])
     fields = (new_caller(), "Origin: https://a.example", "Access-Control-Request-Method: PUT")
-    assert numbers(short.ask(host.hostname, "/", "OPTIONS", *fields)) == (20, 20, 0)
+    assert rate_limit_values(short.request(host.hostname, "/", "OPTIONS", *fields)) == (20, 20, 0)
 
 
 def test_many_connections_at_once_take_no_more(place: Cluster, usual: Gateway) -> None:
     """R13: of 200 concurrent requests with 100 remaining, exactly 100 pass."""
     host = place.host()
     caller = new_caller()
-    ask(usual, host.hostname, caller, count=500)
+    send_gets(usual, host.hostname, caller, count=500)
     clients = [usual.downstream() for _ in range(200)]
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n{caller}\r\n\r\n".encode()
     for client in clients:
         client.send(request)
-    found = [client.answer().status for client in clients]
+    found = [client.read_response().status for client in clients]
     for client in clients:
         client.close()
     assert found.count(200) == 100
@@ -398,8 +398,8 @@ def test_many_connections_at_once_take_no_more(place: Cluster, usual: Gateway) -
 # ---- the gateway's own hostnames ----
 
 
-def own(gateway: Gateway, target: str, *fields: str) -> Answer:
-    return gateway.ask(OWN, target, "GET", *fields)
+def own(gateway: Gateway, target: str, *fields: str) -> RawResponse:
+    return gateway.request(OWN, target, "GET", *fields)
 
 
 def test_calls_to_our_own_hostnames_share_one_window(short: Gateway) -> None:
@@ -409,7 +409,7 @@ def test_calls_to_our_own_hostnames_share_one_window(short: Gateway) -> None:
     found = [own(short, "/healthz", caller) for _ in range(4)]
     found += [own(short, "/api/v3/hosts", caller, wrong) for _ in range(4)]
     assert statuses(found) == [200] * 4 + [401] * 4
-    assert [numbers(answer)[:2] for answer in found] == [(8, n) for n in range(7, -1, -1)]
+    assert [rate_limit_values(answer)[:2] for answer in found] == [(8, n) for n in range(7, -1, -1)]
     assert own(short, "/healthz", caller).status == 429
     assert own(short, "/api/v3/hosts", caller, wrong).status == 429
 
@@ -420,10 +420,10 @@ def test_services_have_a_window_of_their_own(short: Gateway) -> None:
     service = f"Authorization: Bearer {issuing.token()}"
     found = [own(short, "/api/v3/hosts", caller, service) for _ in range(10)]
     assert statuses(found) == [200] * 10
-    left = [numbers(answer)[1] for answer in found]
+    left = [rate_limit_values(answer)[1] for answer in found]
     assert left == list(range(left[0], left[0] - 10, -1))
-    assert found[0].one("ratelimit-policy").startswith('"service";')
-    assert numbers(own(short, "/healthz", caller))[:2] == (8, 7)
+    assert found[0].header("ratelimit-policy").startswith('"service";')
+    assert rate_limit_values(own(short, "/healthz", caller))[:2] == (8, 7)
     for _ in range(8):
         own(short, "/healthz", caller)
     assert own(short, "/healthz", caller).status == 429

@@ -27,7 +27,7 @@ def raw_exchange(gateway: Gateway, raw: bytes) -> tuple[int, bool]:
     """Send raw bytes. Return the first response's status and whether the connection was closed."""
     with gateway.downstream() as client:
         client.send(raw)
-        answer = client.answer()
+        answer = client.read_response()
         return answer.status, client.closed()
 
 
@@ -41,14 +41,14 @@ def seen(host: Host, mark: str) -> list[Request]:
 
 def test_r01_trailing_dot(gateway: Gateway, echo: Host) -> None:
     """R01, 3.2: one trailing dot is dropped for routing and forwarded unchanged."""
-    answer = gateway.ask(f"{echo.hostname}.", "/r01")
+    answer = gateway.request(f"{echo.hostname}.", "/r01")
     assert answer.status == 200
     assert seen(echo, "/r01")[0].one("host") == f"{echo.hostname}."
 
 
 def test_r02_upper_case_hostname(gateway: Gateway, echo: Host) -> None:
     """R02, 3.2: hostnames are compared in lower case."""
-    assert gateway.ask(echo.hostname.upper(), "/r02").status == 200
+    assert gateway.request(echo.hostname.upper(), "/r02").status == 200
     assert len(seen(echo, "/r02")) == 1
 
 
@@ -62,10 +62,10 @@ def test_r03_empty_address_and_port(
     """R03, 3.2, 3.4: an empty Host gets an uncacheable 400, an IP address is an unknown hostname,
     and a port is ignored.
     """
-    answer = gateway.ask(hostname.format(app=echo.hostname), "/r03")
+    answer = gateway.request(hostname.format(app=echo.hostname), "/r03")
     assert answer.status == status
     if status != 200:
-        assert answer.one("cache-control") == "no-store"
+        assert answer.header("cache-control") == "no-store"
     if status == 404:
         assert b"unknown_host" in answer.body
 
@@ -125,9 +125,9 @@ def test_r07_wildcard_covers_one_label(gateway: Gateway, make_host: MakeHost) ->
     """R07, 3.3: `a.b.<base>` and the bare base domain are unknown, even if an app is named `*`."""
     host = make_host(app="*")
     plain = make_host()
-    assert gateway.ask(f"a.{plain.hostname}").status == 404
-    assert gateway.ask(BASE_DOMAIN).status == 404
-    assert gateway.ask(f"anything.{BASE_DOMAIN}").status == 404
+    assert gateway.request(f"a.{plain.hostname}").status == 404
+    assert gateway.request(BASE_DOMAIN).status == 404
+    assert gateway.request(f"anything.{BASE_DOMAIN}").status == 404
     assert host.upstream.requests == []
 
 
@@ -141,9 +141,9 @@ def test_r11_stale_hosts_without_a_leave(gateway: Gateway, make_host: MakeHost) 
     first = make_host()
     hosts = [first, *(make_host(app=first.app) for _ in range(5))]
     for host in hosts[:3]:
-        host.cluster.beating.discard(host)
+        host.cluster.heartbeating.discard(host)
         host.upstream.kill()
-    statuses = [gateway.ask(first.hostname).status for _ in range(30)]
+    statuses = [gateway.request(first.hostname).status for _ in range(30)]
     assert statuses == [200] * 30
     # A host that refuses connections is challenged immediately and removed from rotation.
     wait_until(lambda: all(gateway.state(h.host_id) != "healthy" for h in hosts[:3]))
@@ -154,14 +154,14 @@ def test_r13_port_of_a_dead_host_is_reused(gateway: Gateway, make_host: MakeHost
     it.
     """
     dead = make_host()
-    gateway.ask(dead.hostname)
+    gateway.request(dead.hostname)
     dead.upstream.kill()
     dead.upstream.requests.clear()
     dead.upstream.responder = None
     dead.upstream.listen()
-    assert gateway.ask(dead.hostname, "/r13").status in (502, 503)
+    assert gateway.request(dead.hostname, "/r13").status in (502, 503)
     alive = make_host(app=dead.app)
-    assert [gateway.ask(alive.hostname, "/r13").status for _ in range(10)] == [200] * 10
+    assert [gateway.request(alive.hostname, "/r13").status for _ in range(10)] == [200] * 10
     strangers = {r.raw_target for r in dead.upstream.requests}
     assert strangers <= {b"/.well-known/smartgw/challenge"}
 
@@ -176,7 +176,7 @@ def test_r18_refused_connection_takes_the_next_host(gateway: Gateway, make_host:
     gone.upstream.refuse()
     body = bytes(range(256)) * 64
     for number in range(8):
-        answer = gateway.ask(gone.hostname, f"/r18/{number}", "POST", body=body)
+        answer = gateway.request(gone.hostname, f"/r18/{number}", "POST", body=body)
         assert answer.status == 200
         (request,) = seen(alive, f"/r18/{number}")
         assert request.body == body
@@ -193,9 +193,9 @@ def test_r19_a_write_is_not_sent_again(gateway: Gateway, make_host: MakeHost) ->
 
     first = make_host(each(die))
     second = make_host(each(die), app=first.app)
-    answer = gateway.ask(first.hostname, "/r19", "POST", body=b"once")
+    answer = gateway.request(first.hostname, "/r19", "POST", body=b"once")
     assert answer.status == 502
-    assert answer.one("x-smartgw-request-sent") == "full"
+    assert answer.header("x-smartgw-request-sent") == "full"
     assert len(first.upstream.requests) + len(second.upstream.requests) == 1
 
 
@@ -225,7 +225,7 @@ def test_r21_early_413(gateway: Gateway, make_host: MakeHost) -> None:
         sender = threading.Thread(target=upload, daemon=True)
         sender.start()
         time.sleep(0.3)
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
         assert (answer.status, answer.body, answer.complete) == (413, b"too large", True)
         assert client.closed()
     sender.join(PATIENCE)
@@ -253,7 +253,7 @@ def test_r22_deadline_in_the_middle_of_a_body(
         )
         while drip and not client.readable(0.1):
             client.send(b"1\r\nx\r\n")
-        answer = client.answer()
+        answer = client.read_response()
     assert answer.status == 504
     assert time.monotonic() - begun > 1.5
     assert len(first.upstream.requests) + len(second.upstream.requests) == 1
@@ -265,10 +265,10 @@ def test_r23_hosts_that_swallow_syns(impatient: Gateway, make_host: MakeHost) ->
     """
     hosts = [make_host()]
     hosts += [make_host(app=hosts[0].app) for _ in range(2)]
-    assert impatient.ask(hosts[0].hostname).status == 200
+    assert impatient.request(hosts[0].hostname).status == 200
     filled = [blackhole(host.upstream) for host in hosts]
     try:
-        answer = impatient.ask(hosts[0].hostname, "/r23")
+        answer = impatient.request(hosts[0].hostname, "/r23")
         assert answer.status in (502, 503, 504)
     finally:
         for sockets in filled:
@@ -307,9 +307,9 @@ def test_r24_one_100_and_only_when_asked(gateway: Gateway, make_host: MakeHost) 
         )
         assert client.head().status == 100
         client.send(b"hi")
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
         assert (answer.status, answer.body, answer.interim) == (200, b"hi", [])
-    plain = gateway.ask(host.hostname, "/r24", "POST", body=b"hi")
+    plain = gateway.request(host.hostname, "/r24", "POST", body=b"hi")
     assert (plain.status, plain.interim) == (200, [])
 
 
@@ -322,15 +322,15 @@ def test_r24_final_answer_instead_of_100(gateway: Gateway, make_host: MakeHost) 
             f"POST /r24f HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 20\r\n"
             "Expect: 100-continue\r\n\r\n".encode()
         )
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
         assert (answer.status, answer.interim) == (403, [])
         client.closed(0.5)
-        assert b"100 Continue" not in client.got
+        assert b"100 Continue" not in client.received
 
 
 def test_r24_unknown_expectation(gateway: Gateway, echo: Host) -> None:
     """R24: an unknown expectation gets a 417 (RFC 9110 10.1.1) and is not forwarded."""
-    assert gateway.ask(echo.hostname, "/r24u", "POST", "Expect: 200-ok", body=b"x").status == 417
+    assert gateway.request(echo.hostname, "/r24u", "POST", "Expect: 200-ok", body=b"x").status == 417
     assert seen(echo, "/r24u") == []
 
 
@@ -345,7 +345,7 @@ def test_r26_trailers(gateway: Gateway, make_host: MakeHost, announced: bool) ->
         b"0\r\nX-Sum: 7\r\nContent-Length: 5\r\nX-Failover-Cluster: c9\r\n\r\n"
     )
     host = make_host(answering(raw))
-    answer = gateway.ask(host.hostname, "/r26", "GET", "TE: trailers")
+    answer = gateway.request(host.hostname, "/r26", "GET", "TE: trailers")
     assert answer.complete
     assert answer.trailers == [(b"X-Sum", b"7")]
 
@@ -359,7 +359,7 @@ def test_r26_request_trailers(gateway: Gateway, make_host: MakeHost) -> None:
             b"Transfer-Encoding: chunked\r\n\r\n"
             b"2\r\nhi\r\n0\r\nX-Sum: 7\r\nX_Forwarded-For: 1.2.3.4\r\nHost: other\r\n\r\n",
         )
-        assert client.answer("POST").status == 200
+        assert client.read_response("POST").status == 200
     (request,) = seen(host, "/r26")
     assert (request.body, request.trailers) == (b"hi", [(b"X-Sum", b"7")])
 
@@ -379,7 +379,7 @@ def test_r27_connection_cannot_name_ours(
     them.
     """
     mark = f"/r27/{len(echo.upstream.requests)}"
-    answer = gateway.ask(echo.hostname, mark, "POST", *fields, body=b"body")
+    answer = gateway.request(echo.hostname, mark, "POST", *fields, body=b"body")
     assert answer.status == 200
     (request,) = seen(echo, mark)
     assert request.one("host") == echo.hostname
@@ -481,7 +481,7 @@ def test_r38_connect_and_trace(gateway: Gateway, echo: Host, method: str) -> Non
     before = len(echo.upstream.requests)
     with gateway.downstream() as client:
         client.send(f"{method} {raw_target} HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-        assert client.answer().status == 405
+        assert client.read_response().status == 405
     assert len(echo.upstream.requests) == before
 
 
@@ -499,7 +499,7 @@ def test_r38_connect_and_trace(gateway: Gateway, echo: Host, method: str) -> Non
 )
 def test_r39_raw_target(gateway: Gateway, echo: Host, raw_target: str) -> None:
     """R39, 3.5: the target arrives byte for byte."""
-    answer = gateway.ask(echo.hostname, raw_target)
+    answer = gateway.request(echo.hostname, raw_target)
     assert answer.status == 200
     assert json.loads(answer.body)["raw_target"] == raw_target
 
@@ -512,9 +512,9 @@ def test_r41_duplicates_keep_order(gateway: Gateway, make_host: MakeHost) -> Non
             b"X-A: 2\r\nSet-Cookie: c=3\r\nContent-Length: 0\r\n\r\n"
         )
     )
-    answer = gateway.ask(host.hostname, "/r41", "GET", "X-B: 1", "Cookie: x=1", "X-B: 2")
-    assert answer.all("set-cookie") == [b"a=1", b"b=2; Path=/", b"c=3"]
-    assert answer.all("x-a") == [b"1", b"2"]
+    answer = gateway.request(host.hostname, "/r41", "GET", "X-B: 1", "Cookie: x=1", "X-B: 2")
+    assert answer.header_values("set-cookie") == [b"a=1", b"b=2; Path=/", b"c=3"]
+    assert answer.header_values("x-a") == [b"1", b"2"]
     (request,) = seen(host, "/r41")
     sent = [(k.lower(), v) for k, v in request.fields if k.lower() in (b"x-b", b"cookie")]
     assert sent == [(b"x-b", b"1"), (b"cookie", b"x=1"), (b"x-b", b"2")]
@@ -526,6 +526,6 @@ def test_r41_duplicate_transfer_encoding_of_the_app(gateway: Gateway, make_host:
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n"
         b"2\r\nok\r\n0\r\n\r\n"
     )
-    answer = gateway.ask(make_host(answering(raw)).hostname, "/r41te")
+    answer = gateway.request(make_host(answering(raw)).hostname, "/r41te")
     assert answer.status == 502
-    assert "http_protocol_error" in answer.one("proxy-status")
+    assert "http_protocol_error" in answer.header("proxy-status")

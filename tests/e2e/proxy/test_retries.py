@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from smartgw.transport import headers
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw_hosts.http.heads import Bounds, parse_request
 from smartgw_hosts.http.writer import FlushQueue
@@ -36,7 +36,7 @@ class Turncoat:
 
 def failures(gateway: Gateway, hostname: str, method: str) -> int:
     """Send 40 requests and return how many failed."""
-    return sum(gateway.ask(hostname, "/", method).status != 200 for _ in range(40))
+    return sum(gateway.request(hostname, "/", method).status != 200 for _ in range(40))
 
 
 @pytest.mark.parametrize(("seconds", "lost"), [(0.0, 2), (0.003, 4)])
@@ -82,7 +82,7 @@ async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: 
     connection = UpstreamConnection(
         handler,
         loop,
-        Deadlines(loop, 1.0),
+        DeadlineChecker(loop, 1.0),
         bounds,
         names,
         None,

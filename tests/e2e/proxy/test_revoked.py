@@ -34,7 +34,7 @@ def open_both(gateway: Gateway, hostname: str) -> list[Downstream]:
     socket.send(HANDSHAKE.format(hostname=hostname).encode())
     assert socket.final_head().status == 101
     download.send(f"GET /download HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-    assert download.until(b"begun") is not None
+    assert download.read_until(b"begun") is not None
     return [socket, download]
 
 
@@ -47,17 +47,17 @@ def another_weight(gateway: Gateway, host: Host) -> None:
     host.weight = 50
     host.publish()
     wait_until(lambda: gateway.hosts()[host.host_id]["weight"] == 50)
-    gateway.in_table()
-    assert gateway.ask(host.hostname).status == 200
+    gateway.wait_for_routing_table()
+    assert gateway.request(host.hostname).status == 200
 
 
 def left(gateway: Gateway, host: Host) -> None:
     """Make the host leave the routing table. Its open streams continue (3.8)."""
-    host.cluster.beating.discard(host)
+    host.cluster.heartbeating.discard(host)
     host.publish(MessageKind.LEAVE)
     wait_until(lambda: gateway.state(host.host_id) == "unhealthy")
-    gateway.in_table()
-    assert gateway.ask(host.hostname).status == 503
+    gateway.wait_for_routing_table()
+    assert gateway.request(host.hostname).status == 503
 
 
 @pytest.mark.parametrize("between", [nothing, another_weight, left])
@@ -85,7 +85,7 @@ def claims_one(gateway: Gateway, host: Host) -> None:
     host.apps = host.apps[:1]
     host.publish()
     wait_until(lambda: gateway.hosts()[host.host_id]["apps"] == list(host.apps))
-    gateway.in_table()
+    gateway.wait_for_routing_table()
 
 
 @pytest.mark.parametrize("between", [nothing, another_weight, claims_one, left])
@@ -131,8 +131,8 @@ def test_a_write_whose_host_is_removed(
         )
         assert taken.wait(PATIENCE)
         cluster.unenroll(host)
-        answer = client.answer("POST")
-    assert (answer.status, answer.one("x-smartgw-request-sent")) == (502, "full")
+        answer = client.read_response("POST")
+    assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "full")
 
 
 def test_a_removed_host_gets_nothing_from_before(
@@ -151,18 +151,18 @@ def test_a_removed_host_gets_nothing_from_before(
     second = make_host(each(busy), app=first.app)
 
     def ask(_: int) -> int:
-        return cramped.ask(first.hostname).status
+        return cramped.request(first.hostname).status
 
     with ThreadPoolExecutor(28) as pool:
         answers = [pool.submit(ask, number) for number in range(28)]
         try:
             # Each host has 14 requests: 8 on a connection and 6 waiting for a connection.
             both = first.upstream.requests, second.upstream.requests
-            wait_until(lambda: [len(requests) for requests in both] == [8, 8], what=str(both))
+            wait_until(lambda: [len(requests) for requests in both] == [8, 8], description=str(both))
             wait_until(lambda: in_flight(cramped) >= 28)
             cluster.unenroll(second)
             wait_until(lambda: cramped.state(second.host_id) == "unhealthy")
-            cramped.in_table()
+            cramped.wait_for_routing_table()
             known = second.upstream.accepted
             first.upstream.kill()
         finally:

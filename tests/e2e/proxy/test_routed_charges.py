@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.api_keys import register
-from tests.support.budget_gateway import CHAT, left_of, stream
+from tests.support.budget_gateway import CHAT, remaining_budget, stream
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.upstreams import Connection
@@ -63,7 +63,7 @@ def front(
     hostname = f"{app}.{BASE_DOMAIN}"
 
     def applied(gateway: Gateway) -> bool:
-        return gateway.ask(hostname, "/ready").body == b"ready"
+        return gateway.request(hostname, "/ready").body == b"ready"
 
     for gateway in clusters.gateways.values():
         wait_until(partial(applied, gateway))
@@ -76,14 +76,14 @@ def test_a_route_to_another_cluster_is_charged_once(
 ) -> None:
     hostname = front(clusters, app, upstream, {}, budget={"day": 3})
     near, far, _ = clusters.gateways.values()
-    statuses = [gateway.ask(hostname, "/").status for gateway in (near, far, near, near, far)]
+    statuses = [gateway.request(hostname, "/").status for gateway in (near, far, near, near, far)]
     assert statuses == [200, 200, 200, 429, 429]
 
 
 def test_the_upstream_apps_budget_applies_in_neither_cluster(clusters: Federation) -> None:
     hostname = front(clusters, "free", METERED, {})
     for gateway in clusters.gateways.values():
-        assert gateway.ask(hostname, "/").status == 200
+        assert gateway.request(hostname, "/").status == 200
 
 
 @pytest.mark.parametrize(
@@ -98,18 +98,18 @@ def test_a_rewritten_call_is_charged_by_its_tokens(
     hostname = front(clusters, app, {}, route, **record)
     forged = "x-smartgw-charge: plain 1"
     for number, gateway in enumerate(clusters.gateways.values()):
-        answer = gateway.ask(hostname, path, "POST", forged, body=b"{}")
+        answer = gateway.request(hostname, path, "POST", forged, body=b"{}")
         served = json.loads(answer.body)
         assert (served["path"], served["call"]) == (rewritten, {"max_tokens": 100})
-        assert left_of(answer, "caller-day") == 1_000 - number * USED - 164
+        assert remaining_budget(answer, "caller-day") == 1_000 - number * USED - 164
 
 
 def test_output_beyond_the_cap_is_charged_without_usage(clusters: Federation) -> None:
     hostname = front(clusters, "uncapped", {}, {}, protocol="llm", budget={"day": 5_000})
     near = clusters.gateways["c1"]
     call = b'{"stream": true, "max_completion_tokens": 1}'
-    assert near.ask(hostname, CHAT, "POST", body=call).body.count(EVENT) == STREAMED
-    left = left_of(near.ask(hostname, "/v1/models"), "caller-day")
+    assert near.request(hostname, CHAT, "POST", body=call).body.count(EVENT) == STREAMED
+    left = remaining_budget(near.request(hostname, "/v1/models"), "caller-day")
     assert 5_000 - STREAMED - 100 < left < 5_000 - STREAMED
 
 
@@ -134,9 +134,9 @@ def test_a_read_that_fails_over_is_charged_once(clusters: Federation) -> None:
     for cluster in clusters.gateways:
         wait_until(partial(cost, cluster))
     for entry in ("c1", "c3"):
-        assert clusters.gateways[entry].ask(hostname, "/").one("x-failover-cluster") == "c3"
+        assert clusters.gateways[entry].request(hostname, "/").header("x-failover-cluster") == "c3"
     assert cost("c2")["budgets"][0]["remaining"] == 8
     clusters.leaves(failing)
     # This request reaches none of the owner's hosts, so it is the first that the third cluster
     # charges.
-    assert left_of(clusters.gateways["c1"].ask(hostname, "/"), "caller-day") == 9
+    assert remaining_budget(clusters.gateways["c1"].request(hostname, "/"), "caller-day") == 9

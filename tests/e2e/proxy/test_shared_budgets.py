@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.budget_gateway import CHAT, Metered, left_of
+from tests.support.budget_gateway import CHAT, BudgetGateway, remaining_budget
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.servers import Valkey
 from tests.support.upstreams import Connection, Request, each
@@ -28,14 +28,14 @@ def valkey() -> Iterator[Valkey]:
 
 
 @pytest.fixture(scope="module")
-def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Metered]:
+def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BudgetGateway]:
     store = {"redis": {"servers": [valkey.url]}}
-    with Metered(tmp_path_factory.mktemp("metered"), store) as metered:
+    with BudgetGateway(tmp_path_factory.mktemp("metered"), store) as metered:
         metered.cluster.gateway(store)
         yield metered
 
 
-def test_many_at_once_reserve_no_more_than_there_is(metered: Metered) -> None:
+def test_many_at_once_reserve_no_more_than_there_is(metered: BudgetGateway) -> None:
     """14.11, 14.16: after 200 calls across two gateways, the remaining budget is exact."""
     gate = threading.Event()
 
@@ -50,42 +50,42 @@ def test_many_at_once_reserve_no_more_than_there_is(metered: Metered) -> None:
 
     def call(number: int) -> int:
         gateway: Gateway = gateways[number % 2]
-        return gateway.ask(host.hostname, CHAT, "POST", body=CALL).status
+        return gateway.request(host.hostname, CHAT, "POST", body=CALL).status
 
     with ThreadPoolExecutor(CALLS) as pool:
         calls = [pool.submit(call, number) for number in range(CALLS)]
         fitting = DAY // RESERVED
         refused = CALLS - fitting
         try:
-            wait_until(lambda: sum(made.done() for made in calls) >= refused, what="the refusals")
+            wait_until(lambda: sum(made.done() for made in calls) >= refused, description="the refusals")
             assert len(host.upstream.requests) == fitting
         finally:
             gate.set()
         found = [made.result() for made in calls]
     assert (found.count(200), found.count(429)) == (fitting, refused)
     left = DAY - fitting * USED
-    wait_until(lambda: metered.left(host, "caller-day") == left, what="the settlements")
+    wait_until(lambda: metered.remaining(host, "caller-day") == left, description="the settlements")
 
 
-def test_without_the_store(metered: Metered, valkey: Valkey) -> None:
+def test_without_the_store(metered: BudgetGateway, valkey: Valkey) -> None:
     """14.21: calls to apps with budgets are rejected before reaching a host. Other apps keep
     working.
     """
     host, free = metered.app(), metered.cluster.host()
     gateway = metered.gateway
-    assert gateway.ask(host.hostname, "/v1/models").status == 200
+    assert gateway.request(host.hostname, "/v1/models").status == 200
     seen = len(host.upstream.requests)
     valkey.kill()
-    refused = gateway.ask(host.hostname, "/v1/models")
-    assert (refused.status, refused.one("retry-after")) == (503, "1")
+    refused = gateway.request(host.hostname, "/v1/models")
+    assert (refused.status, refused.header("retry-after")) == (503, "1")
     assert b"redis_unavailable" in refused.body
-    assert gateway.ask(free.hostname).status == 200
+    assert gateway.request(free.hostname).status == 200
     assert len(host.upstream.requests) == seen
     valkey.start()
-    wait_until(lambda: gateway.ask(host.hostname, "/v1/models").status == 200, what="the store")
+    wait_until(lambda: gateway.request(host.hostname, "/v1/models").status == 200, description="the store")
 
 
-def test_the_added_cap_fits_what_is_left_of_the_day(metered: Metered) -> None:
+def test_the_added_cap_fits_what_is_left_of_the_day(metered: BudgetGateway) -> None:
     """14.14: a daily budget below the default cap can be used up."""
 
     def costly(connection: Connection, request: Request) -> None:
@@ -96,13 +96,13 @@ def test_the_added_cap_fits_what_is_left_of_the_day(metered: Metered) -> None:
 
     host = metered.app(each(costly), budget={"day": 4_000})
     for left in (4_000, 2_436, 872):
-        wait_until(lambda n=left: metered.left(host, "caller-day") == n, what="the settlement")  # type: ignore[misc]
+        wait_until(lambda n=left: metered.remaining(host, "caller-day") == n, description="the settlement")  # type: ignore[misc]
         answer = metered.call(host, {})
-        assert (answer.status, answer.one("x-smartgw-output-cap")) == (200, str(left - 64))
+        assert (answer.status, answer.header("x-smartgw-output-cap")) == (200, str(left - 64))
     assert metered.call(host, {}).status == 429
 
 
-def test_fallback_replaces_the_reservation_in_redis(metered: Metered, valkey: Valkey) -> None:
+def test_fallback_replaces_the_reservation_in_redis(metered: BudgetGateway, valkey: Valkey) -> None:
     """13.27, 14.14, 14.16: calls that are declined, then corrected, then answered pay once."""
     calls = 12
     day = 1_000_000
@@ -140,31 +140,31 @@ def test_fallback_replaces_the_reservation_in_redis(metered: Metered, valkey: Va
         gateway = workers if number % 3 else metered.gateway
 
         def answered() -> bool:
-            answer = gateway.ask(hostname, CHAT, "POST", body=b'{"model": "m"}')
+            answer = gateway.request(hostname, CHAT, "POST", body=b'{"model": "m"}')
             # A worker may not have the catalog or Redis yet. Those rejections cost nothing.
             is_early = answer.status == 404 or b"redis_unavailable" in answer.body
             assert is_early or answer.status == 200, answer.body
             return not is_early
 
-        wait_until(answered, what="a response")
+        wait_until(answered, description="a response")
 
     def spent() -> int:
         too_large = json.dumps({"model": "m", "max_tokens": day - 500}).encode()
-        refused = metered.gateway.ask(hostname, CHAT, "POST", body=too_large)
+        refused = metered.gateway.request(hostname, CHAT, "POST", body=too_large)
         assert refused.status == 429
-        return day - left_of(refused, "caller-day")
+        return day - remaining_budget(refused, "caller-day")
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(call, range(calls)))
     assert first.upstream.requests
     assert accepted == [500] * calls
-    wait_until(lambda: spent() == calls * (3 * 20 + 30), what="the settlements")
+    wait_until(lambda: spent() == calls * (3 * 20 + 30), description="the settlements")
 
 
-def test_a_call_that_redis_charged_too_late_costs_nothing(metered: Metered, valkey: Valkey) -> None:
+def test_a_call_that_redis_charged_too_late_costs_nothing(metered: BudgetGateway, valkey: Valkey) -> None:
     """14.16, 14.21: the call gets 503 while Redis is paused, and its charge is refunded."""
     host = metered.app(budget={"day": DAY})
-    wait_until(lambda: metered.gateway.ask(host.hostname, "/v1/models").status == 200, what="Redis")
+    wait_until(lambda: metered.gateway.request(host.hostname, "/v1/models").status == 200, description="Redis")
     valkey.freeze()
     try:
         refused = metered.call(host, CALL)
@@ -174,8 +174,8 @@ def test_a_call_that_redis_charged_too_late_costs_nothing(metered: Metered, valk
     assert [request.method for request in host.upstream.requests] == ["GET"]
 
     def refunded() -> bool:
-        answer = metered.gateway.ask(host.hostname, "/v1/models")
+        answer = metered.gateway.request(host.hostname, "/v1/models")
         served = len(host.upstream.requests)
-        return answer.status == 200 and left_of(answer, "caller-day") == DAY - served
+        return answer.status == 200 and remaining_budget(answer, "caller-day") == DAY - served
 
-    wait_until(refunded, what="the refund")
+    wait_until(refunded, description="the refund")

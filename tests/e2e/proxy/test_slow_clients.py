@@ -13,7 +13,7 @@ import pytest
 from tests.support.faulty_networks import Wired, arrived
 from tests.support.gateway import Cluster, Gateway, Host, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import free_port
 from tests.support.upstreams import Connection, Request, each
 
@@ -79,7 +79,7 @@ def three(made: Wired) -> Iterator[Wired]:
     made.heal()
 
 
-def began(pool: ThreadPoolExecutor, three: Wired, at: str, app: str, *what: str) -> Future[Answer]:
+def began(pool: ThreadPoolExecutor, three: Wired, at: str, app: str, *what: str) -> Future[RawResponse]:
     """Start a request in the background."""
     return pool.submit(three.ask, at, app, *what, timeout=PATIENCE + 10)
 
@@ -96,7 +96,7 @@ def test_a_slow_request_runs_once_and_is_answered(three: Wired) -> None:
     asked = [(at, method) for at in ("c1", "c2") for method in ("GET", "HEAD", "OPTIONS", "POST")]
     with ThreadPoolExecutor(len(asked)) as pool:
         answers = [began(pool, three, at, app, f"/{at}/{method}", method) for at, method in asked]
-        found = [(one.result().status, one.result().one("x-failover-cluster")) for one in answers]
+        found = [(one.result().status, one.result().header("x-failover-cluster")) for one in answers]
     assert found == [(200, "")] * len(asked)
     for at, method in asked:
         assert [arrived(hosts[one], f"/{at}/{method}") for one in hosts] == [0, 1, 0]
@@ -121,7 +121,7 @@ def test_one_question_at_a_time(patient: Gateway, make_host: MakeHost) -> None:
     host = make_host(Slow("", SLOW))
     before, begun = len(host.upstream.challenges), time.monotonic()
     with ThreadPoolExecutor(40) as pool:
-        ask = [pool.submit(patient.ask, host.hostname, timeout=PATIENCE) for _ in range(40)]
+        ask = [pool.submit(patient.request, host.hostname, timeout=PATIENCE) for _ in range(40)]
         assert {one.result().status for one in ask} == {200}
     # Each new connection also received one challenge.
     asked = (
@@ -133,13 +133,13 @@ def test_one_question_at_a_time(patient: Gateway, make_host: MakeHost) -> None:
 def test_quick_answers_ask_nothing(patient: Gateway, make_host: MakeHost) -> None:
     """5.1: a request that is answered in time triggers no probe."""
     host = make_host(Slow())
-    patient.ask(host.hostname)
+    patient.request(host.hostname)
     before = len(host.upstream.challenges)
     with patient.downstream() as client:
         until = time.monotonic() + 3 * WAIT
         while time.monotonic() < until:
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
     assert len(host.upstream.challenges) <= before + 1
 
 
@@ -150,7 +150,7 @@ def test_a_host_that_takes_no_new_connections_finishes_its_work(
     leaving = make_host(Slow("leaving", SLOW))
     other = make_host(Slow("other"), app=leaving.app)
     with ThreadPoolExecutor(8) as pool:
-        ask = [pool.submit(patient.ask, leaving.hostname, timeout=PATIENCE) for _ in range(8)]
+        ask = [pool.submit(patient.request, leaving.hostname, timeout=PATIENCE) for _ in range(8)]
         wait_until(lambda: len(leaving.upstream.requests) + len(other.upstream.requests) == 8)
         begun = len(leaving.upstream.requests)
         leaving.upstream.refuse()
@@ -163,8 +163,8 @@ def test_a_gateway_that_stood_still_blames_nobody(patient: Gateway, make_host: M
     host = make_host(Slow("", SLOW))
     make_host(Slow("another"), app=host.app)
     with ThreadPoolExecutor(8) as pool:
-        ask = [pool.submit(patient.ask, host.hostname, timeout=PATIENCE) for _ in range(8)]
-        wait_until(lambda: host.upstream.requests, what="the host's work")
+        ask = [pool.submit(patient.request, host.hostname, timeout=PATIENCE) for _ in range(8)]
+        wait_until(lambda: host.upstream.requests, description="the host's work")
         time.sleep(WAIT * 1.2)
         patient.freeze()
         time.sleep(3 * SILENCE)
@@ -187,17 +187,17 @@ def test_a_frozen_host_costs_a_read_little(
     host = make_host(script)
     other = make_host(Slow("other"), app=host.app)
     while not host.upstream.requests:
-        patient.ask(host.hostname)
+        patient.request(host.hostname)
     script.freeze(host)
     with ThreadPoolExecutor(20) as pool:
-        ask = [pool.submit(patient.ask, host.hostname, "/r", method) for _ in range(20)]
+        ask = [pool.submit(patient.request, host.hostname, "/r", method) for _ in range(20)]
         assert {answer.result().status for answer in ask} == {200}
     assert arrived(host, "/r") > 0
     assert arrived(other, "/r") == 20
     # From now on, the frozen host gets no requests.
-    wait_until(lambda: patient.state(host.host_id) == "unhealthy", what="status tells it")
+    wait_until(lambda: patient.state(host.host_id) == "unhealthy", description="status tells it")
     seen = arrived(host, "/w")
-    assert {patient.ask(host.hostname, "/w", "POST").status for _ in range(20)} == {200}
+    assert {patient.request(host.hostname, "/w", "POST").status for _ in range(20)} == {200}
     assert arrived(host, "/w") == seen
     script.thaw(host)
 
@@ -209,7 +209,7 @@ def test_a_write_stays_where_it_was_sent(patient: Gateway, make_host: MakeHost) 
     other = make_host(Slow("other"), app=host.app)
     script.freeze(host)
     with ThreadPoolExecutor(20) as pool:
-        ask = [pool.submit(patient.ask, host.hostname, "/w", "POST", timeout=60) for _ in range(20)]
+        ask = [pool.submit(patient.request, host.hostname, "/w", "POST", timeout=60) for _ in range(20)]
         wait_until(lambda: arrived(host, "/w") + arrived(other, "/w") == 20)
         time.sleep(2 * (WAIT + SILENCE))
         script.thaw(host)
@@ -229,7 +229,7 @@ def test_an_owner_whose_hosts_are_all_frozen(three: Wired) -> None:
         script.freeze(host)
     for at in ("c1", "c2"):
         answer = three.ask(at, app, f"/r/{at}", timeout=PATIENCE)
-        assert (answer.status, answer.one("x-failover-cluster")) == (200, "c1")
+        assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
     for script, host in zip(scripts, hosts, strict=True):
         script.thaw(host)
 
@@ -247,7 +247,7 @@ def test_a_frozen_gateway_of_the_owner(three: Wired) -> None:
         with ThreadPoolExecutor(2) as pool:
             write = began(pool, three, "c1", app, "/w", "POST")
             answer = three.ask("c1", app, "/r", timeout=PATIENCE)
-            assert (answer.status, answer.one("x-failover-cluster")) == (200, "c1")
+            assert (answer.status, answer.header("x-failover-cluster")) == (200, "c1")
             three.gateways["c2"].thaw()
             assert write.result().status in (200, 504)
     finally:
@@ -270,7 +270,7 @@ def test_another_gateway_of_the_owner_has_what_a_frozen_one_had(three: Wired) ->
     try:
         with ThreadPoolExecutor(20) as pool:
             answers = [began(pool, three, "c1", app, "/r") for _ in range(20)]
-            assert {one.result().one("x-failover-cluster") for one in answers} == {""}
+            assert {one.result().header("x-failover-cluster") for one in answers} == {""}
     finally:
         second.thaw()
         three.urls["c2"].pop()
@@ -301,7 +301,7 @@ def test_an_apps_own_deadlines(cluster: Cluster, gateway: Gateway, make_host: Ma
 
     def ask(name: str) -> tuple[int, float]:
         begun = time.monotonic()
-        answer = made.ask(hosts[name].hostname, timeout=50)
+        answer = made.request(hosts[name].hostname, timeout=50)
         return answer.status if answer.complete else 0, time.monotonic() - begun
 
     try:

@@ -14,10 +14,10 @@ import pytest
 
 from smartgw.features.metering.data.response_ids import parse_id, tag_of
 from tests.support.api_keys import make_key
-from tests.support.budget_gateway import Metered, stream
+from tests.support.budget_gateway import BudgetGateway, stream
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.upstreams import Connection, Request, Script, Upstream, each
 
 RESPONSES = "/v1/responses"
@@ -73,11 +73,11 @@ class Client:
         self.hostname = f"{app}.{BASE_DOMAIN}"
         self.headers = [f"Authorization: Bearer {key}"] if key else []
 
-    def send(self, path: str, method: str = "GET", body: object = None) -> Answer:
+    def send(self, path: str, method: str = "GET", body: object = None) -> RawResponse:
         data = b"" if body is None else json.dumps(body).encode()
-        return self.gateway.ask(self.hostname, RESPONSES + path, method, *self.headers, body=data)
+        return self.gateway.request(self.hostname, RESPONSES + path, method, *self.headers, body=data)
 
-    def post(self, text: object, previous: str | None = None, **fields: object) -> Answer:
+    def post(self, text: object, previous: str | None = None, **fields: object) -> RawResponse:
         body = {"model": "m", "input": text, "previous_response_id": previous, **fields}
         return self.send("", "POST", body)
 
@@ -85,17 +85,17 @@ class Client:
         return str(parsed(self.post(text, previous))["id"])
 
 
-def parsed(answer: Answer) -> dict[str, Any]:
+def parsed(answer: RawResponse) -> dict[str, Any]:
     assert answer.status == 200, answer.body
     body: dict[str, Any] = json.loads(answer.body)
     return body
 
 
-def error_of(answer: Answer) -> tuple[int, str]:
+def error_of(answer: RawResponse) -> tuple[int, str]:
     return answer.status, json.loads(answer.body)["error"]["code"]
 
 
-def streamed(answer: Answer) -> list[dict[str, Any]]:
+def streamed(answer: RawResponse) -> list[dict[str, Any]]:
     assert answer.status == 200, answer.body
     return [json.loads(event[5:])["response"] for event in answer.body.split(b"\n\n") if event]
 
@@ -321,17 +321,17 @@ def test_a_session_stays_at_the_host_that_created_its_id(clusters: Federation) -
     put(clusters, app, sticky={"header": SESSION})
     hostname = hosts[0].hostname
     near = clusters.gateways["c1"]
-    sessions = [near.ask(hostname, "/mcp").one(SESSION.lower()) for _ in range(20)]
+    sessions = [near.request(hostname, "/mcp").header(SESSION.lower()) for _ in range(20)]
     clusters.host("c2", app, session_server())
     for gateway in clusters.gateways.values():
         for session in sessions:
-            answer = gateway.ask(hostname, "/mcp", "GET", f"{SESSION}: {session}")
-            assert (answer.status, answer.one(SESSION.lower())) == (200, session)
-    assert near.ask(hostname, "/mcp", "GET", f"{SESSION}: mine").one(SESSION.lower()) == "mine"
+            answer = gateway.request(hostname, "/mcp", "GET", f"{SESSION}: {session}")
+            assert (answer.status, answer.header(SESSION.lower())) == (200, session)
+    assert near.request(hostname, "/mcp", "GET", f"{SESSION}: mine").header(SESSION.lower()) == "mine"
     for host in hosts:
         clusters.leaves(host)
     # The 404 of the remaining host tells an MCP client to start a new session.
-    assert near.ask(hostname, "/mcp", "GET", f"{SESSION}: {sessions[0]}").status == 404
+    assert near.request(hostname, "/mcp", "GET", f"{SESSION}: {sessions[0]}").status == 404
 
 
 def test_workers_share_a_key_and_ids_survive_a_new_cluster_key(tmp_path: Path) -> None:
@@ -339,7 +339,7 @@ def test_workers_share_a_key_and_ids_survive_a_new_cluster_key(tmp_path: Path) -
     new = tmp_path / "new.seed"
     seed_file(old, "old")
     seed_file(new, "new")
-    with Metered(tmp_path, {"processes": {"workers": 2}}) as metered:
+    with BudgetGateway(tmp_path, {"processes": {"workers": 2}}) as metered:
         host = metered.cluster.host(model_server())
         path = f"/api/v3/apps/{host.app}?wait=30"
         assert metered.gateway.internal(path, "PUT", {"protocol": "llm"})[0] == 201

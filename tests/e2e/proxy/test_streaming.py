@@ -13,13 +13,13 @@ import pytest
 
 from tests.support.gateway import Gateway, MakeHost, wait_until
 from tests.support.large_bodies import (
-    BODY,
-    GROWTH,
+    LARGE_BODY_BYTES,
+    MAX_GROWTH_MIB,
     MIB,
     download,
     settled_growth,
     sink_and_source,
-    upload_held,
+    upload_to_stalled_host,
 )
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection, Request, each, serve
@@ -35,7 +35,7 @@ def test_a_large_body_down_with_a_stalled_reader(gateway: Gateway, make_host: Ma
     host = make_host(sink_and_source(threading.Event()))
     for _ in range(3):
         download(gateway, host, 32 * MIB, 0.3)
-    assert settled_growth(lambda: download(gateway, host, BODY, 1.0), gateway) < GROWTH
+    assert settled_growth(lambda: download(gateway, host, LARGE_BODY_BYTES, 1.0), gateway) < MAX_GROWTH_MIB
 
 
 def test_a_large_body_up_with_a_stalled_host(gateway: Gateway, make_host: MakeHost) -> None:
@@ -43,8 +43,8 @@ def test_a_large_body_up_with_a_stalled_host(gateway: Gateway, make_host: MakeHo
     hold = threading.Event()
     host = make_host(sink_and_source(hold))
     for _ in range(3):
-        upload_held(gateway, host, 32 * MIB, hold, 0.3)
-    assert settled_growth(lambda: upload_held(gateway, host, BODY, hold, 1.0), gateway) < GROWTH
+        upload_to_stalled_host(gateway, host, 32 * MIB, hold, 0.3)
+    assert settled_growth(lambda: upload_to_stalled_host(gateway, host, LARGE_BODY_BYTES, hold, 1.0), gateway) < MAX_GROWTH_MIB
 
 
 @pytest.mark.parametrize("framing", ["chunked", "close"])
@@ -71,7 +71,7 @@ def test_events_arrive_one_by_one(gateway: Gateway, make_host: MakeHost, framing
         client.send(f"GET /sse HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         client.final_head()
         for number in range(5):
-            assert client.until(b"data: %d\n\n" % number) is not None
+            assert client.read_until(b"data: %d\n\n" % number) is not None
             taken.release()
 
 
@@ -92,9 +92,9 @@ def test_interim_answers_pass(gateway: Gateway, make_host: MakeHost) -> None:
     with gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         hint = client.head()
-        assert (hint.status, hint.all("link")) == (102, [b"</a.css>; rel=preload"])
+        assert (hint.status, hint.header_values("link")) == (102, [b"</a.css>; rel=preload"])
         go.set()
-        assert client.answer().body == b"done"
+        assert client.read_response().body == b"done"
 
 
 @pytest.mark.parametrize("how", ["fin", "reset", "bad chunk"])
@@ -119,7 +119,7 @@ def test_aborted_request_body_aborts_the_upstream(
             f"POST /abort HTTP/1.1\r\nHost: {host.hostname}\r\n"
             "Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n".encode()
         )
-        wait_until(lambda: host.upstream.requests, what="head upstream")
+        wait_until(lambda: host.upstream.requests, description="head upstream")
         if how == "fin":
             client.half_close()
             client.closed()
@@ -127,9 +127,9 @@ def test_aborted_request_body_aborts_the_upstream(
             client.reset()
         else:
             client.send(b"5;a\rb\r\nhello\r\n0\r\n\r\n")
-            assert client.answer("POST").status == 400
+            assert client.read_response("POST").status == 400
             assert client.closed()
-    wait_until(lambda: ends, what="upstream connection ended")
+    wait_until(lambda: ends, description="upstream connection ended")
     assert [r.whole for r in host.upstream.requests] == [False]
     assert gateway.state(host.host_id) == "healthy"
 
@@ -153,14 +153,14 @@ def test_client_that_goes_away_cancels(
     for number in range(5):
         with gateway.downstream() as client:
             client.send(f"GET /{number} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            wait_until(partial(more_than, host.upstream.requests, number), what="request upstream")
+            wait_until(partial(more_than, host.upstream.requests, number), description="request upstream")
             if answered:
-                assert client.until(b"abc") is not None
-        wait_until(partial(more_than, ended, number), what="upstream cancelled")
+                assert client.read_until(b"abc") is not None
+        wait_until(partial(more_than, ended, number), description="upstream cancelled")
     assert all(ended)
     assert gateway.state(host.host_id) == "healthy"
     host.upstream.script = serve
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200
 
 
 @pytest.mark.parametrize("how", ["fin", "reset"])
@@ -183,7 +183,7 @@ def test_cut_answer_is_seen_as_cut(
             connection.reset()
         raise EOFError
 
-    answer = gateway.ask(make_host(each(script)).hostname, response_started=begun)
+    answer = gateway.request(make_host(each(script)).hostname, response_started=begun)
     assert answer.status == 200
     assert not answer.complete
 
@@ -205,7 +205,7 @@ def test_a_table_change_never_cuts_a_stream(gateway: Gateway, make_host: MakeHos
         others[0].upstream.kill()
         time.sleep(0.2)
         go.set()
-        assert client.take(6) == b"abcdef"
+        assert client.read_exactly(6) == b"abcdef"
 
 
 def test_pipelined_requests_are_answered_in_order(gateway: Gateway, make_host: MakeHost) -> None:
@@ -221,4 +221,4 @@ def test_pipelined_requests_are_answered_in_order(gateway: Gateway, make_host: M
         client.send(
             *(f"GET /{n} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode() for n in range(20))
         )
-        assert [client.answer().body for _ in range(20)] == [b"/%d" % n for n in range(20)]
+        assert [client.read_response().body for _ in range(20)] == [b"/%d" % n for n in range(20)]

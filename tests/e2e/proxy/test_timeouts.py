@@ -51,7 +51,7 @@ def test_request_head(hasty: Gateway, make_host: MakeHost, drip: bool) -> None:
             client.send(b"X")
         assert client.closed()
         assert SHORT * 0.8 < since(begun) < SHORT + GRACE
-        assert client.got == b"" or b" 408 " in client.got
+        assert client.received == b"" or b" 408 " in client.received
 
 
 def test_first_byte(hasty: Gateway) -> None:
@@ -71,7 +71,7 @@ def test_request_body_without_progress(hasty: Gateway, make_host: MakeHost, fram
             f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\n{framing}\r\n\r\n".encode(),
             b"5\r\nhello\r\n",
         )
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
         assert answer.status == 408
         assert SHORT * 0.8 < since(begun) < SHORT + GRACE
         assert client.closed()
@@ -88,7 +88,7 @@ def test_request_body_with_progress(hasty: Gateway, make_host: MakeHost) -> None
         for _ in range(8):
             time.sleep(SHORT * 0.25)
             client.send(b"x")
-        assert client.answer("POST").status == 200
+        assert client.read_response("POST").status == 200
 
 
 def test_keepalive(hasty: Gateway, make_host: MakeHost) -> None:
@@ -96,7 +96,7 @@ def test_keepalive(hasty: Gateway, make_host: MakeHost) -> None:
     host = make_host()
     with hasty.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
         begun = time.monotonic()
         assert client.closed()
         assert since(begun) > SHORT * 0.8
@@ -111,9 +111,9 @@ def test_connect(hasty: Gateway, make_host: MakeHost) -> None:
     sockets = blackhole(host.upstream)
     try:
         begun = time.monotonic()
-        answer = hasty.ask(host.hostname, "/", "POST", body=b"x")
+        answer = hasty.request(host.hostname, "/", "POST", body=b"x")
         assert answer.status in (502, 504)
-        assert answer.one("x-smartgw-request-sent") == "none"
+        assert answer.header("x-smartgw-request-sent") == "none"
         assert since(begun) < 0.5 + GRACE
     finally:
         for sock in sockets:
@@ -133,9 +133,9 @@ def test_response_head(hasty: Gateway, make_host: MakeHost) -> None:
 
     host = make_host(each(script))
     begun = time.monotonic()
-    answer = hasty.ask(host.hostname, "/", "POST", body=b"x")
+    answer = hasty.request(host.hostname, "/", "POST", body=b"x")
     assert answer.status == 504
-    assert answer.one("x-smartgw-request-sent") == "full"
+    assert answer.header("x-smartgw-request-sent") == "full"
     assert 2.5 < since(begun) < 3 + GRACE
     wait_until(lambda: ended == [True])
     assert len(host.upstream.requests) == 1
@@ -157,9 +157,9 @@ def test_response_head_of_an_upload(hasty: Gateway, make_host: MakeHost) -> None
         )
         time.sleep(SHORT * 0.5)
         client.send(b"x")
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
     assert answer.status == 504
-    assert answer.one("x-smartgw-request-sent") == "full"
+    assert answer.header("x-smartgw-request-sent") == "full"
     assert 3 < since(begun) < 3.5 + GRACE
 
 
@@ -174,7 +174,7 @@ def test_response_without_progress(hasty: Gateway, make_host: MakeHost) -> None:
 
     host = make_host(each(script))
     begun = time.monotonic()
-    answer = hasty.ask(host.hostname)
+    answer = hasty.request(host.hostname)
     assert (answer.status, answer.complete) == (200, False)
     assert SHORT * 0.8 < since(begun) < SHORT + GRACE
     wait_until(lambda: ended == [True])
@@ -189,7 +189,7 @@ def test_response_with_progress(hasty: Gateway, make_host: MakeHost) -> None:
             time.sleep(SHORT * 0.25)
             connection.send(b"x")
 
-    answer = hasty.ask(make_host(each(script)).hostname)
+    answer = hasty.request(make_host(each(script)).hostname)
     assert (answer.body, answer.complete) == (b"x" * 8, True)
 
 
@@ -211,7 +211,7 @@ def test_client_that_stops_reading(hasty: Gateway, make_host: MakeHost) -> None:
     host = make_host(each(script))
     with hasty.downstream(receive_buffer=4096) as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        wait_until(lambda: ended, what="upstream ended")
+        wait_until(lambda: ended, description="upstream ended")
 
 
 def test_websocket_idle(hasty: Gateway, make_host: MakeHost) -> None:
@@ -227,8 +227,8 @@ def test_websocket_idle(hasty: Gateway, make_host: MakeHost) -> None:
     host = make_host(each(script))
     with hasty.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert client.answer().status == 101
-        assert client.take(4) == b"\x81\x02hi"
+        assert client.read_response().status == 101
+        assert client.read_exactly(4) == b"\x81\x02hi"
         begun = time.monotonic()
         assert client.closed()
         assert since(begun) > SHORT * 0.8

@@ -13,7 +13,7 @@ from typing import cast
 
 import pytest
 
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from tests.support.gateway import Cluster, Host, wait_until
 from tests.support.raw_http import Downstream
@@ -36,7 +36,7 @@ class Site:
     """A gateway that uses TLS with both clients and hosts."""
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
-        authority = new_authority("tests of hosts", FAR, time.time())
+        authority = new_local_ca("tests of hosts", FAR, time.time())
         ca, pem = folder / "hosts.pem", folder / "host.pem"
         ca.write_bytes(authority.root)
         pem.write_bytes(b"".join(authority.sign([FAR], time.time())))
@@ -66,7 +66,7 @@ class Site:
 
         def responder(host: Host) -> ChallengeResponder:
             host.address = f"https://{FAR}:{host.upstream.port}"
-            return host.honest()
+            return host.default_responder()
 
         return self.gateway.cluster.host(over_tls, responder=responder)
 
@@ -104,7 +104,7 @@ def test_an_early_response_of_a_host_that_closes_at_once(site: Site) -> None:
         with site.gateway.downstream() as client:
             with contextlib.suppress(OSError):
                 client.send(post(host, 100_000_000), bytes(2_000_000))
-            assert client.answer("POST").status == 413
+            assert client.read_response("POST").status == 413
 
 
 def test_close_notify_comes_with_a_response(site: Site) -> None:
@@ -121,7 +121,7 @@ def test_close_notify_comes_with_a_response(site: Site) -> None:
     host = site.host(once)
     with site.gateway.downstream() as client:
         client.send(post(host) * 2)
-        assert [client.answer("POST").status for _ in range(2)] == [200, 200]
+        assert [client.read_response("POST").status for _ in range(2)] == [200, 200]
 
 
 def test_half_close_reaches_a_host(site: Site) -> None:
@@ -138,7 +138,7 @@ def test_half_close_reaches_a_host(site: Site) -> None:
         assert client.head().status == 101
         client.send(b"\x82\x04last")
         client.half_close()
-        assert client.rest() == b"\x82\x04last"
+        assert client.read_to_end() == b"\x82\x04last"
 
 
 def test_half_a_handshake_message(site: Site, tmp_path: Path) -> None:
@@ -155,12 +155,12 @@ def test_half_a_handshake_message(site: Site, tmp_path: Path) -> None:
     host = site.host(stall)
     with site.gateway.downstream() as plain:
         plain.send(post(host) * 2)
-        assert [plain.answer("POST").status for _ in range(2)] == [200, 502]
+        assert [plain.read_response("POST").status for _ in range(2)] == [200, 502]
     with site.client(forgeable(trusting(), tmp_path), host.hostname) as client:
         client.plain.sendall(client.sealed(post(host)) + client.forged(_HALF_A_KEY_UPDATE))
         with pytest.raises((EOFError, ConnectionResetError)):
             client.recv(1)
-    site.gateway.in_table()
+    site.gateway.wait_for_routing_table()
     assert "Traceback" not in site.gateway.log()
 
 
@@ -194,7 +194,7 @@ def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
         client.send(post(host, 4))
         assert begun.wait(PATIENCE)
         client.send(b"body")
-        assert client.answer("POST").status == 502
+        assert client.read_response("POST").status == 502
     wait_until(lambda: f"{FAR} renegotiated TLS" in site.gateway.log())
 
 

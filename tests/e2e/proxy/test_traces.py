@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.telemetry.traces import read_parent
+from smartgw.base.telemetry.traces import parse_traceparent
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
 from tests.support.upstreams import Upstream, serve
@@ -30,7 +30,7 @@ TRACE, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 )
 def test_the_clients_field(sent: str, sampled: bool | None) -> None:
     """17.27: `traceparent` is parsed according to W3C Trace Context."""
-    assert read_parent(sent.encode()) == (None if sampled is None else (TRACE, PARENT, sampled))
+    assert parse_traceparent(sent.encode()) == (None if sampled is None else (TRACE, PARENT, sampled))
 
 
 def test_a_request_across_clusters(tmp_path: Path) -> None:
@@ -45,12 +45,12 @@ def test_a_request_across_clusters(tmp_path: Path) -> None:
             host, gateway = made.host("c2", app), made.gateways["c1"]
             sent = [f"00-{TRACE}-{PARENT}-{flags}" for flags in ("00", "01")]
             for number, value in enumerate(sent):
-                answer = gateway.ask(
+                answer = gateway.request(
                     made.hostname(app), f"/{number}?secret", "GET", f"Traceparent: {value}"
                 )
                 assert answer.status == 200
-            assert gateway.ask(made.hostname(app)).status == 200
-            wait_until(lambda: len(collected(collector)) == 4, what="four spans")
+            assert gateway.request(made.hostname(app)).status == 200
+            wait_until(lambda: len(collected(collector)) == 4, description="four spans")
             first, second, third = host.upstream.requests[-3:]
     finally:
         collector.close()

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from smartgw.routing.rules.weights import upstreams_of
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from tests.support.faulty_networks import answering_as, arrived
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
 from tests.support.rules_clusters import FAR, Ruled, TlsServer, explained
@@ -108,9 +108,9 @@ def test_a_request_arrives_alike_wherever_its_host_is(
     heads = []
     for name, place in places.items():
         hostname = f"label-{place.app}.{BASE_DOMAIN}"
-        answer = two.gateways["c1"].ask(hostname, target, "GET", "X-Own: 1", "Cookie: a=b")
+        answer = two.gateways["c1"].request(hostname, target, "GET", "X-Own: 1", "Cookie: a=b")
         assert answer.status == 200, (name, answer.body)
-        assert answer.one("x-failover-cluster") == ("c2" if name == "failed over" else "")
+        assert answer.header("x-failover-cluster") == ("c2" if name == "failed over" else "")
         asked = [some for some, host in place.hosts.items() if arrived(host, arrives)]
         assert set(asked) <= {"app": {"v1", "v2"}, "v2": {"v2"}, "other": {"other"}}[at], name
         got = json.loads(answer.body)
@@ -141,7 +141,7 @@ def test_a_write_goes_to_the_owner_of_the_app_that_is_asked(
     }
     app = two.app("c1")
     two.rule(app, rules)
-    answer = two.gateways[at].ask(two.hostname(app), f"/write-{at}", "POST", body=b"x")
+    answer = two.gateways[at].request(two.hostname(app), f"/write-{at}", "POST", body=b"x")
     assert (answer.status, arrived(host, f"/write-{at}")) == (200, 1)
 
 
@@ -151,7 +151,7 @@ def test_a_path_that_becomes_a_reserved_one_is_refused(
     """3.1: stripping a prefix cannot be used to make a host sign a challenge."""
     place = places["local"]
     target = "/api/.well-known/smartgw/challenge"
-    answer = two.gateways["c1"].ask(f"label-{place.app}.{BASE_DOMAIN}", target, "POST")
+    answer = two.gateways["c1"].request(f"label-{place.app}.{BASE_DOMAIN}", target, "POST")
     assert (answer.status, b"reserved_path" in answer.body) == (404, True)
 
 
@@ -167,12 +167,12 @@ def test_an_app_that_goes_is_told(two: Ruled) -> None:
         "upstreams": {"other": {"app": other}},
     }
     two.rule(app, rules)
-    ask = two.gateways["c1"].ask
+    ask = two.gateways["c1"].request
     assert ask(two.hostname(app)).status == 200
     two.put(other, {"tenant": "acme", "state": "suspended"})
-    wait_until(lambda: b"app_suspended" in ask(two.hostname(app)).body, what="suspended")
+    wait_until(lambda: b"app_suspended" in ask(two.hostname(app)).body, description="suspended")
     two.put(other, {"tenant": "another"})
-    wait_until(lambda: b"unresolved_upstream" in ask(two.hostname(app)).body, what="gone")
+    wait_until(lambda: b"unresolved_upstream" in ask(two.hostname(app)).body, description="gone")
     assert ask(two.hostname(app)).status == 502
 
 
@@ -193,9 +193,9 @@ def test_callers_stay_at_their_upstream(two: Ruled) -> None:
     two.rule(app, rules, sticky={"header": "X-User"})
 
     def ask(at: str, caller: str, method: str = "GET") -> str:
-        answer = two.gateways[at].ask(two.hostname(app), "/", method, f"X-User: {caller}")
+        answer = two.gateways[at].request(two.hostname(app), "/", method, f"X-User: {caller}")
         assert answer.status == 200, answer.body
-        return answer.one("x-host-of")
+        return answer.header("x-host-of")
 
     names = {"v2": "v2", "hosts": "v1"}
     expected = {one: names[upstreams_of([*to.items()], app, "all", one)[0]] for one in CALLERS}
@@ -222,18 +222,18 @@ def test_a_cookie_of_ours_counts_from_its_first_request(two: Ruled) -> None:
     two.rule(app, rules, sticky="cookie")
     reached: Counter[str] = Counter()
     for _ in range(20):
-        first = two.gateways["c1"].ask(two.hostname(app), f"/{next(_numbers)}")
-        pairs = [value.partition(b";")[0].decode() for value in first.all("set-cookie")]
+        first = two.gateways["c1"].request(two.hostname(app), f"/{next(_numbers)}")
+        pairs = [value.partition(b";")[0].decode() for value in first.header_values("set-cookie")]
         assert [pair.partition("=")[0] for pair in pairs] == ["smartgw_host", "smartgw_caller"]
         caller = pairs[1].partition("=")[2]
         version = upstreams_of([("v1", 50), ("v2", 50)], app, "all", caller)[0]
         reached[version] += 1
         for at in ("c1", "c2"):
             target = f"/{next(_numbers)}"
-            again = two.gateways[at].ask(
+            again = two.gateways[at].request(
                 two.hostname(app), target, "GET", f"Cookie: a=b; {'; '.join(pairs)}"
             )
-            assert again.all("set-cookie") == []
+            assert again.header_values("set-cookie") == []
             assert ["cookie", "a=b"] in [
                 [k.lower(), v] for k, v in json.loads(again.body)["headers"]
             ]
@@ -253,7 +253,7 @@ def test_an_address_gets_its_own_host_and_path(two: Ruled, tmp_path: Path) -> No
     far = {"match": [{"prefix": "/far"}], "strip_path": True}
     hostname = two.sent_to({"urls": [f"{server.url}/base/"]}, **far)
     for at, rest in (("c1", ""), ("c1", "?y"), ("c1", "/"), ("c2", "/x//?y")):
-        answer = two.gateways[at].ask(hostname, f"/far{rest}", "POST", body=b"abc")
+        answer = two.gateways[at].request(hostname, f"/far{rest}", "POST", body=b"abc")
         got = json.loads(answer.body)
         assert (got["raw_target"], got["body"]) == (f"/base{rest}", 3)
         fields = {key.lower(): value for key, value in got["headers"]}
@@ -267,10 +267,10 @@ def test_a_url_with_its_own_ca_and_host_header(two: Ruled, tmp_path: Path) -> No
     """15.9, 15.11: the options also apply to health checks, but not to other users of the
     same URL.
     """
-    authority = new_authority("private", FAR, time.time())
+    authority = new_local_ca("private", FAR, time.time())
     server = TlsServer(tmp_path, authority)
     trusting = {"urls": [server.url], "ca": authority.root.decode()}
-    ask = two.gateways["c1"].ask
+    ask = two.gateways["c1"].request
     requests = server.upstream.requests
     assert ask(two.sent_to({**trusting, "host_header": "a.lan", "check": "/up"})).status == 200
     wait_until(lambda: any(request.raw_target == b"/up" for request in requests))
@@ -313,7 +313,7 @@ def test_a_server_that_does_not_prove_its_name_gets_nothing(
     elif fault == "key":
         upstream["key"] = f"sha256//{'A' * 43}="
     hostname = two.sent_to(upstream)
-    answer = two.gateways["c1"].ask(hostname)
+    answer = two.gateways["c1"].request(hostname)
     assert answer.status == (200 if fault == "none" else 502)
     assert len(server.upstream.requests) == (fault == "none")
     told = explained(two.gateways["c1"], hostname)["attempts"][0]["hosts"][0]
@@ -332,7 +332,7 @@ def test_addresses_of_others_are_never_dialed(two: Ruled) -> None:
         # Explain before any request, to simulate a worker that has not tried the URL.
         host = explained(two.gateways["c2"], hostname)["attempts"][0]["hosts"][0]
         assert host["error"].startswith("address_refused: "), url
-        answer = two.gateways["c2"].ask(hostname)
+        answer = two.gateways["c2"].request(hostname)
         assert (answer.status, b"upstream_unverified" in answer.body) == (502, True), url
 
 
@@ -340,10 +340,10 @@ def test_an_address_that_fails_gets_nothing_for_a_while(two: Ruled) -> None:
     """15.10: five consecutive failures result in 503s until the ejection time has passed."""
     port = free_port()
     hostname = two.sent_to({"urls": [f"http://127.0.0.1:{port}"]})
-    ask = two.gateways["c1"].ask
+    ask = two.gateways["c1"].request
     assert [ask(hostname).status for _ in range(6)] == [502] * 5 + [503]
     server = Upstream(serve, port=port)
-    wait_until(lambda: ask(hostname).status == 200, what="the address is asked again")
+    wait_until(lambda: ask(hostname).status == 200, description="the address is asked again")
     server.close()
 
 
@@ -359,10 +359,10 @@ def test_checks_take_an_address_out_and_back(two: Ruled) -> None:
 
     server = Upstream(script)
     hostname = two.sent_to({"urls": [server.address], "check": "/healthz"})
-    ask = two.gateways["c1"].ask
+    ask = two.gateways["c1"].request
     assert ask(hostname).status == 200
     answers["status"] = "500 No"
-    wait_until(lambda: ask(hostname).status == 503, what="the checks fail")
+    wait_until(lambda: ask(hostname).status == 503, description="the checks fail")
     answers["status"] = "302 Found"
-    wait_until(lambda: ask(hostname).status == 200, what="the checks pass")
+    wait_until(lambda: ask(hostname).status == 200, description="the checks pass")
     server.close()

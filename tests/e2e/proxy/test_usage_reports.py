@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli.client import ApiAnswer, ApiEndpoint, ask
+from smartgw.cli.client import ApiResponse, ApiEndpoint, send_api_request
 from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
 from tests.support.api_keys import make_key, register
@@ -45,11 +45,11 @@ class Site:
         body = {"model": name, "messages": [{"role": "user", "content": "hi"}], **fields}
         headers = [f"Authorization: Bearer {self.key}"] if app == "acme" else []
         hostname = f"{app}.{BASE_DOMAIN}"
-        return gateway.ask(hostname, CHAT, "POST", *headers, body=json.dumps(body).encode()).status
+        return gateway.request(hostname, CHAT, "POST", *headers, body=json.dumps(body).encode()).status
 
-    def usage(self, query: str = "", **claims: Any) -> ApiAnswer:
+    def usage(self, query: str = "", **claims: Any) -> ApiResponse:
         endpoint = ApiEndpoint(f"127.0.0.1:{self.near.internal_port}", issuing.token(**claims))
-        return ask(endpoint, "GET", f"/api/v3/usage?{query}")
+        return send_api_request(endpoint, "GET", f"/api/v3/usage?{query}")
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +78,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             total = site.usage().body["total"]
             return bool((total["calls"], total["refusals"]) == (4 * CALLS + 60, 60))
 
-        wait_until(is_counted, what="the usage of the other cluster")
+        wait_until(is_counted, description="the usage of the other cluster")
         yield site
 
 
@@ -137,8 +137,8 @@ def test_a_deployment_has_its_own_price(site: Site, capsys: pytest.CaptureFixtur
     capsys.readouterr()
     assert site.run("models") == 0
     assert "gpu=llama:1,price.input=1000" in capsys.readouterr().out
-    wait_until(lambda: site.call(site.far, "priced", "big") == 200, within=60)
-    wait_until(lambda: site.usage("app=priced").body["total"]["output"] == 3, within=60)
+    wait_until(lambda: site.call(site.far, "priced", "big") == 200, timeout=60)
+    wait_until(lambda: site.usage("app=priced").body["total"]["output"] == 3, timeout=60)
     assert site.usage("app=priced").body["total"]["cost"] == 0.008
 
 

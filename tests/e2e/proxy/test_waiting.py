@@ -46,7 +46,7 @@ def asking(gateway: Gateway, host: Host, count: int) -> Iterator[list[int]]:
     statuses: list[int] = []
     before = traffic(gateway)["in_flight"]
     with ThreadPoolExecutor(count) as pool:
-        answers = [pool.submit(gateway.ask, host.hostname, "/") for _ in range(count)]
+        answers = [pool.submit(gateway.request, host.hostname, "/") for _ in range(count)]
         wait_until(lambda: traffic(gateway)["in_flight"] == before + count)
         yield statuses
         statuses += [answer.result().status for answer in answers]
@@ -80,7 +80,7 @@ def test_a_change_of_weight_fails_nobody(cramped: Gateway, make_host: MakeHost) 
             host.weight = 50
             host.publish()
             wait_until(lambda: cramped.hosts()[host.host_id]["weight"] == 50)
-            cramped.in_table()
+            cramped.wait_for_routing_table()
         finally:
             hold.free.set()
     assert statuses == [200] * 18
@@ -97,7 +97,7 @@ def test_at_most_four_hosts_are_tried(gateway: Gateway, make_host: MakeHost) -> 
         host.upstream.kill()
         host.upstream.accepted = 0
         host.upstream.listen()
-    answer = gateway.ask(hosts[0].hostname)
+    answer = gateway.request(hosts[0].hostname)
     assert answer.status in (502, 503)
     # A failed host is verified again immediately, so it may see two connections.
     assert len([host for host in hosts if host.upstream.accepted]) <= 4
@@ -111,7 +111,7 @@ def test_weights_of_a_thousand_to_one(gateway: Gateway, make_host: MakeHost) -> 
     with gateway.downstream() as client:
         for _ in range(400):
             client.send(request)
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
     shares = Counter(light=len(light.upstream.requests), heavy=len(heavy.upstream.requests))
     assert shares.total() == 400
     # The expected count is 0.4, and ten would occur once in 10^10 runs.
@@ -155,8 +155,8 @@ def test_websockets_are_load(gateway: Gateway, make_host: MakeHost) -> None:
     assert spread(gateway, hosts, 10) == [5, 5]
     assert spread(gateway, hosts, 10) == [5, 5]
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda _: gateway.ask(first.hostname), range(40)))
+        list(pool.map(lambda _: gateway.request(first.hostname), range(40)))
     first.upstream.kill()
     first.upstream.listen()
-    gateway.in_table()
+    gateway.wait_for_routing_table()
     assert spread(gateway, hosts, 10) == [5, 5]

@@ -17,7 +17,7 @@ import pytest
 from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api_keys import change_key, make_key
 from tests.support.gateway import wait_until
-from tests.support.plugin_gateway import Plugged
+from tests.support.plugin_gateway import PluginGateway
 from tests.support.servers import Valkey
 from tests.support.upstreams import Connection, Request, Upstream, each
 
@@ -25,16 +25,16 @@ ORIGIN = "https://shop.example"
 
 
 @pytest.fixture(scope="module")
-def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plugged]:
-    with Plugged(tmp_path_factory.mktemp("caches")) as plugged:
+def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
+    with PluginGateway(tmp_path_factory.mktemp("caches")) as plugged:
         yield plugged
 
 
-def status(plugged: Plugged, hostname: str, *headers: str) -> int:
-    return plugged.gateway.ask(hostname, "/", "GET", *headers).status
+def status(plugged: PluginGateway, hostname: str, *headers: str) -> int:
+    return plugged.gateway.request(hostname, "/", "GET", *headers).status
 
 
-def warm(plugged: Plugged, hostname: str, *headers: str) -> None:
+def warm(plugged: PluginGateway, hostname: str, *headers: str) -> None:
     assert [status(plugged, hostname, *headers) for _ in range(3)] == [200] * 3
 
 
@@ -46,7 +46,7 @@ def login(credentials: str) -> str:
     return f"Authorization: Basic {b64encode(credentials.encode()).decode()}"
 
 
-def test_a_verified_password_is_valid_only_for_its_hash(plugged: Plugged) -> None:
+def test_a_verified_password_is_valid_only_for_its_hash(plugged: PluginGateway) -> None:
     first = plugged.app([basic_auth("first")])
     second = plugged.app([basic_auth("second")])
     warm(plugged, first.hostname, login("anna:first"))
@@ -59,7 +59,7 @@ def test_a_verified_password_is_valid_only_for_its_hash(plugged: Plugged) -> Non
     assert status(plugged, first.hostname, login("anna:second")) == 200
 
 
-def test_forward_auth_is_consulted_again_after_a_logout(plugged: Plugged) -> None:
+def test_forward_auth_is_consulted_again_after_a_logout(plugged: PluginGateway) -> None:
     logged_out = threading.Event()
 
     def verify(connection: Connection, request: Request) -> None:
@@ -73,7 +73,7 @@ def test_forward_auth_is_consulted_again_after_a_logout(plugged: Plugged) -> Non
         assert status(plugged, host.hostname, "Cookie: session=1") == 401
 
 
-def test_an_admitted_address_is_refused_once_it_is_denied(plugged: Plugged) -> None:
+def test_an_admitted_address_is_refused_once_it_is_denied(plugged: PluginGateway) -> None:
     host = plugged.app([{"ip_filter": {"allow": ["127.0.0.0/8"]}}])
     warm(plugged, host.hostname)
     plugged.put(host.app, "/rules", {"plugins": [{"ip_filter": {"deny": ["127.0.0.0/8"]}}]})
@@ -86,7 +86,7 @@ def test_an_admitted_address_is_refused_once_it_is_denied(plugged: Plugged) -> N
     ids=["closed", "internal", "suspended"],
 )
 def test_a_cached_hostname_follows_the_policy_of_its_app(
-    plugged: Plugged, change: dict[str, Any], expected: int
+    plugged: PluginGateway, change: dict[str, Any], expected: int
 ) -> None:
     host = plugged.app({})
     warm(plugged, host.hostname)
@@ -94,7 +94,7 @@ def test_a_cached_hostname_follows_the_policy_of_its_app(
     assert status(plugged, host.hostname) == expected
 
 
-def test_a_cached_hostname_is_removed_and_then_moves_to_another_app(plugged: Plugged) -> None:
+def test_a_cached_hostname_is_removed_and_then_moves_to_another_app(plugged: PluginGateway) -> None:
     first = plugged.app({})
     second = plugged.app({})
     plugged.put(first.app, "", {"hostnames": ["moving.example"]})
@@ -106,17 +106,17 @@ def test_a_cached_hostname_is_removed_and_then_moves_to_another_app(plugged: Plu
     assert (len(first.upstream.requests), len(second.upstream.requests)) == (3, 3)
 
 
-def test_a_removed_cors_origin_is_no_longer_allowed(plugged: Plugged) -> None:
+def test_a_removed_cors_origin_is_no_longer_allowed(plugged: PluginGateway) -> None:
     host = plugged.app({})
 
     def allowed_origins() -> list[bytes]:
         origin = f"Origin: {ORIGIN}"
         preflight = (origin, "Access-Control-Request-Method: PUT")
         responses = [
-            plugged.gateway.ask(host.hostname, "/", "OPTIONS", *preflight),
-            plugged.gateway.ask(host.hostname, "/", "GET", origin),
+            plugged.gateway.request(host.hostname, "/", "OPTIONS", *preflight),
+            plugged.gateway.request(host.hostname, "/", "GET", origin),
         ]
-        return [value for one in responses for value in one.all("access-control-allow-origin")]
+        return [value for one in responses for value in one.header_values("access-control-allow-origin")]
 
     plugged.put(host.app, "", {"origins": [ORIGIN]})
     assert allowed_origins() + allowed_origins() == [ORIGIN.encode()] * 4
@@ -124,7 +124,7 @@ def test_a_removed_cors_origin_is_no_longer_allowed(plugged: Plugged) -> None:
     assert allowed_origins() == []
 
 
-def test_a_cached_api_key_follows_changes_made_through_the_api(plugged: Plugged) -> None:
+def test_a_cached_api_key_follows_changes_made_through_the_api(plugged: PluginGateway) -> None:
     first = plugged.app({})
     second = plugged.app({})
     for host in (first, second):
@@ -141,7 +141,7 @@ def test_a_cached_api_key_follows_changes_made_through_the_api(plugged: Plugged)
 def test_a_cached_rate_limit_refusal_ends_when_the_limit_is_raised(tmp_path: Path) -> None:
     with Valkey() as valkey:
         store = {"servers": [f"valkey://127.0.0.1:{valkey.port}"], "timeout": 1}
-        with Plugged(tmp_path, {"redis": store}) as plugged:
+        with PluginGateway(tmp_path, {"redis": store}) as plugged:
             host = plugged.app({})
             plugged.put(host.app, "", {"limit": 1})
             wait_until(lambda: status(plugged, host.hostname) == 429)

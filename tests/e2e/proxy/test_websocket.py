@@ -33,10 +33,10 @@ def test_bytes_pass_both_ways(gateway: Gateway, make_host: MakeHost) -> None:
     sent = os.urandom(1 << 20)
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert client.answer().status == 101
+        assert client.read_response().status == 101
         sender = threading.Thread(target=client.send, args=(sent,))
         sender.start()
-        assert client.take(len(sent)) == sent
+        assert client.read_exactly(len(sent)) == sent
         sender.join()
     (request,) = host.upstream.requests
     assert request.one("upgrade").lower() == "websocket"
@@ -56,9 +56,9 @@ def test_r30_case_and_lists(
     raw = raw.replace("Connection: Upgrade", f"Connection: {connection}")
     with gateway.downstream() as client:
         client.send(raw.format(hostname=host.hostname).encode())
-        assert client.answer().status == 101
+        assert client.read_response().status == 101
         client.send(b"x")
-        assert client.take(1) == b"x"
+        assert client.read_exactly(1) == b"x"
 
 
 @pytest.mark.parametrize("upgrade", ["h2c", "TLS/1.0", "foo/2", "h2c, foo"])
@@ -69,7 +69,7 @@ def test_r30_other_upgrades_are_removed(
     normally.
     """
     host = make_host(each(echo))
-    answer = gateway.ask(
+    answer = gateway.request(
         host.hostname, "/", "GET", "Connection: Upgrade, HTTP2-Settings", f"Upgrade: {upgrade}",
         "HTTP2-Settings: AAMAAABkAARAAAAAAAIAAAAA",
     )  # fmt: skip
@@ -82,7 +82,7 @@ def test_r30_other_upgrades_are_removed(
 def test_upgrade_needs_connection(gateway: Gateway, make_host: MakeHost) -> None:
     """RFC 9110 7.8: Upgrade is ignored unless the Connection header lists it."""
     host = make_host(each(echo))
-    answer = gateway.ask(host.hostname, "/", "GET", "Upgrade: websocket")
+    answer = gateway.request(host.hostname, "/", "GET", "Upgrade: websocket")
     assert (answer.status, answer.body) == (200, b"plain")
 
 
@@ -109,13 +109,13 @@ def test_r29_half_close(gateway: Gateway, make_host: MakeHost, side: str) -> Non
     host = make_host(each(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert client.answer().status == 101
+        assert client.read_response().status == 101
         if side == "client":
             client.send(b"hello")
             client.half_close()
-            assert client.rest() == b"got hello"
+            assert client.read_to_end() == b"got hello"
         else:
-            assert client.take(4) == b"last"
+            assert client.read_exactly(4) == b"last"
             assert client.closed()
             client.send(b"after")
             wait_until(lambda: told == [b"after"])
@@ -127,7 +127,7 @@ def test_r31_dead_host(gateway: Gateway, make_host: MakeHost) -> None:
     host.upstream.kill()
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert client.answer().status in (502, 503)
+        assert client.read_response().status in (502, 503)
 
 
 def test_r31_plain_answer_to_an_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
@@ -135,10 +135,10 @@ def test_r31_plain_answer_to_an_upgrade(gateway: Gateway, make_host: MakeHost) -
     host = make_host(each(lambda connection, request: connection.reply(request.raw_target)))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        answer = client.answer()
+        answer = client.read_response()
         assert (answer.status, answer.body) == (200, b"/ws")
         client.send(f"GET /next HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        assert client.answer().body == b"/next"
+        assert client.read_response().body == b"/next"
 
 
 @pytest.mark.parametrize(
@@ -161,9 +161,9 @@ def test_incorrect_101(gateway: Gateway, make_host: MakeHost, answer: str) -> No
     host = make_host(each(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert client.answer().status == 502
+        assert client.read_response().status == 502
         client.closed(0.5)
-        assert b"secret" not in client.got
+        assert b"secret" not in client.received
 
 
 @pytest.mark.parametrize("edit", ["Version: 8", "no key", "bad key", "POST"])
@@ -178,7 +178,7 @@ def test_bad_handshakes_open_no_tunnel(gateway: Gateway, make_host: MakeHost, ed
     }[edit]
     with gateway.downstream() as client:
         client.send(raw.format(hostname=host.hostname).encode())
-        assert client.answer().status in (200, 400, 426)
+        assert client.read_response().status in (200, 400, 426)
 
 
 def test_frames_sent_with_the_handshake(gateway: Gateway, make_host: MakeHost) -> None:
@@ -198,8 +198,8 @@ def test_frames_sent_with_the_handshake(gateway: Gateway, make_host: MakeHost) -
     host = make_host(each(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode(), b"early")
-        assert client.answer().status == 101
-        assert client.take(9) == b"\x81\x02hiearly"
+        assert client.read_response().status == 101
+        assert client.read_exactly(9) == b"\x81\x02hiearly"
     assert early == [b""]
 
 
@@ -219,7 +219,7 @@ def test_end_of_one_side_ends_the_other(gateway: Gateway, make_host: MakeHost, s
     host = make_host(each(script))
     with gateway.downstream() as client:
         client.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert client.answer().status == 101
+        assert client.read_response().status == 101
         if side == "host":
             assert client.closed()
         else:

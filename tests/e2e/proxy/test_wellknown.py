@@ -102,8 +102,8 @@ def test_no_spelling_reaches_a_host(gateway: Gateway, sees_all: Host) -> None:
     for spelling in SPELLINGS:
         for method in ("POST", "GET"):
             raw_target = spelling.format(hostname=sees_all.hostname)
-            answer = gateway.ask(sees_all.hostname, raw_target, method, body=body)
-            if answer.status != 404 or not answer.one("proxy-status"):
+            answer = gateway.request(sees_all.hostname, raw_target, method, body=body)
+            if answer.status != 404 or not answer.header("proxy-status"):
                 wrong.append(f"{method} {spelling}: {answer.status}")
     assert wrong == []
     assert [r.raw_target for r in sees_all.upstream.requests] == []
@@ -120,7 +120,7 @@ def test_neighbors_belong_to_the_app(
 ) -> None:
     """3.1: all other paths on an app's hostname are forwarded to the app."""
     host = make_host()
-    assert gateway.ask(host.hostname, raw_target).status == 200
+    assert gateway.request(host.hostname, raw_target).status == 200
     assert [r.raw_target.decode() for r in host.upstream.requests] == [raw_target]
 
 
@@ -132,7 +132,7 @@ def test_our_own_paths_belong_to_the_app(
 ) -> None:
     """3.1: the hostname is matched before any of the gateway's own routes."""
     host = make_host()
-    assert gateway.ask(host.hostname, raw_target).status == 200
+    assert gateway.request(host.hostname, raw_target).status == 200
     assert len(host.upstream.requests) == 1
 
 
@@ -146,6 +146,6 @@ def test_no_host_signs_what_came_through_a_gateway(gateway: Gateway, sees_all: H
     )
     assert direct[0] == 200
     for fields in ((), ("Connection: Via, Forwarded",), ("Via: 1.0 x", "Connection: via")):
-        answer = gateway.ask(sees_all.hostname, "/rewritten", "POST", *fields, body=body)
+        answer = gateway.request(sees_all.hostname, "/rewritten", "POST", *fields, body=body)
         assert answer.status == 403, answer.body
     assert len(sees_all.upstream.requests) == 3

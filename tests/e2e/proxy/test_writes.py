@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.gateway import Gateway, Host, MakeHost
-from tests.support.raw_http import Answer, BadAnswer
+from tests.support.raw_http import RawResponse, InvalidResponse
 from tests.support.upstreams import Connection, Request, serve
 
 METHODS = ("POST", "PUT", "PATCH", "DELETE", "PROPPATCH")
@@ -67,7 +67,7 @@ def dying(connection: Connection) -> None:
         return
 
 
-def write(gateway: Gateway, hostname: str, number: int, raw_target: str) -> Answer | None:
+def write(gateway: Gateway, hostname: str, number: int, raw_target: str) -> RawResponse | None:
     """Send a write with one of four kinds of body. Return None if there was no response."""
     method = METHODS[number % len(METHODS)]
     kind = number % 4
@@ -89,8 +89,8 @@ def write(gateway: Gateway, hostname: str, number: int, raw_target: str) -> Answ
         with contextlib.suppress(OSError):
             client.send(head.encode(), body)
         try:
-            return client.answer(method)
-        except BadAnswer:
+            return client.read_response(method)
+        except InvalidResponse:
             return None
 
 
@@ -104,7 +104,7 @@ def test_no_write_is_executed_twice(gateway: Gateway, make_host: MakeHost) -> No
     first = make_host(dying)
     second = make_host(dying, app=first.app)
 
-    def one(number: int) -> tuple[str, Answer | None]:
+    def one(number: int) -> tuple[str, RawResponse | None]:
         stage = STAGES[number // 2 % len(STAGES)]
         how = ("fin", "reset")[number % 2]
         raw_target = f"/{stage}/{how}/{number}"
@@ -124,7 +124,7 @@ def test_no_write_is_executed_twice(gateway: Gateway, make_host: MakeHost) -> No
             whole_answer = answer.status == 200 and answer.complete
             assert not whole_answer, stage
             if answer.status == 502:
-                assert answer.one("x-smartgw-request-sent") in ("partial", "full", "none"), stage
+                assert answer.header("x-smartgw-request-sent") in ("partial", "full", "none"), stage
 
 
 def accept_then_close(connection: Connection) -> None: ...
@@ -240,17 +240,17 @@ def test_kept_connection_closed_about_when_the_write_comes(
         method = METHODS[number % len(METHODS)]
         with gateway.downstream() as client:
             client.send(f"GET /warm HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            assert client.answer().status in (200, 502)
+            assert client.read_response().status in (200, 502)
             time.sleep(pause.choice((0, 0.0005, 0.001, 0.01)))
             length = "" if number % 2 else "Content-Length: 1\r\n"
             client.send(
                 f"{method} /w/{number} HTTP/1.1\r\nHost: {host.hostname}\r\n{length}\r\n".encode(),
                 b"" if number % 2 else b"1",
             )
-            answer = client.answer(method)
+            answer = client.read_response(method)
             statuses[answer.status] += 1
             if answer.status == 502:
-                assert answer.one("x-smartgw-request-sent") in ("none", "partial", "full")
+                assert answer.header("x-smartgw-request-sent") in ("none", "partial", "full")
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(one, range(100)))

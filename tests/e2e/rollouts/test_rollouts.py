@@ -170,7 +170,7 @@ def test_an_abort_leaves_nothing_of_a_new_closed_app(pair: Pair) -> None:
     rollout.reach("paused", "start")
     assert served(pair, fresh) == [{"404"}, {"401"}]
     asked = f"{fresh}.{BASE_DOMAIN}", "/", "GET", f"Authorization: Bearer {key}"
-    assert [one.ask(*asked).status for one in pair] == [404, 200]
+    assert [one.request(*asked).status for one in pair] == [404, 200]
     # Otherwise the app would keep the default caller settings permanently.
     assert reason(call(pair[0], "PUT", f"apps/{fresh}", {"state": "suspended"})) == "in_rollout"
     rollout.reach("rolled_back", "abort")
@@ -198,14 +198,14 @@ def test_a_key_or_our_cookie_keeps_a_caller_on_its_side(pair: Pair, app: str) ->
     rollout = Rolling(first, HALF, rules={app: marked("new")})
     rollout.reach("paused", "start")
     for key in keys:
-        got = first.ask(hostname, "/", "GET", f"Authorization: Bearer {key['key']}").one("x-rules")
+        got = first.request(hostname, "/", "GET", f"Authorization: Bearer {key['key']}").header("x-rules")
         assert (got == "new") == has_new_rules(rollout.id, key["id"], 50)
-        answer = first.ask(hostname)
+        answer = first.request(hostname)
         (cookie,) = (
-            one.decode() for one in answer.all("set-cookie") if one.startswith(b"smartgw_caller=")
+            one.decode() for one in answer.header_values("set-cookie") if one.startswith(b"smartgw_caller=")
         )
-        again = pair[1].ask(hostname, "/", "GET", f"Cookie: {cookie.partition(';')[0]}")
-        assert again.one("x-rules") == answer.one("x-rules")
+        again = pair[1].request(hostname, "/", "GET", f"Cookie: {cookie.partition(';')[0]}")
+        assert again.header("x-rules") == answer.header("x-rules")
     rollout.reach("rolled_back", "abort")
 
 
@@ -322,7 +322,7 @@ async def test_the_page_promotes_and_aborts(pair: Pair, app: str, chromium: Chro
         async def click(text: str) -> None:
             some = "[...document.querySelectorAll('main a, main button')]"
             found = f"{some}.find(one => one.innerText == {text!r})"
-            await page.until(f"!!{found}")
+            await page.wait_for(f"!!{found}")
             await page.evaluate(f"{found}.click()")
 
         await page.command("Page.navigate", url=link)
@@ -330,7 +330,7 @@ async def test_the_page_promotes_and_aborts(pair: Pair, app: str, chromium: Chro
         for act, then in (("Start", "paused"), ("Promote", "50 %"), ("Abort", "rolled back")):
             await click(f"{act} {rollout.id}")
             await page.evaluate("document.getElementById('do').click()")
-            await page.until(f"document.querySelector('main').innerText.includes({then!r})")
+            await page.wait_for(f"document.querySelector('main').innerText.includes({then!r})")
     assert served(pair, app) == [{"old"}, {"old"}]
 
 

@@ -130,7 +130,7 @@ def test_a_gateway_apart_is_in_the_rollouts_of_its_tenants(platform: Platform) -
         lambda: served(both, "shop") == [{"old"}] * 2 and platform.row("edge-1").get("version")
     )
     nonce = platform.done("GET", f"probes/shop.{BASE_DOMAIN}/ticket")["nonce"]
-    assert b"c1/edge-1" in edge.ask(f"shop.{BASE_DOMAIN}", PATH + nonce).body
+    assert b"c1/edge-1" in edge.request(f"shop.{BASE_DOMAIN}", PATH + nonce).body
     foreign = Rolling(platform.gateway, MOST, rules={"hidden": marked("new")})
     assert "edge-1" not in str(foreign.reach("paused", "start"))
     own = Rolling(

@@ -8,4 +8,4 @@ from tests.support.servers import PATIENCE
 @pytest.fixture(autouse=True)
 def patient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the timeout of writes made by the test process, which may run on a busy machine."""
-    monkeypatch.setattr("smartgw.state.store.LONGEST", PATIENCE)
+    monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", PATIENCE)

@@ -25,7 +25,7 @@ from tests.support.budget_gateway import CHAT, model
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, address
 from tests.support.gateway import Cluster, Gateway, Publisher, seed_file, wait_until
-from tests.support.jetstream_api import ask
+from tests.support.jetstream_api import jetstream_request
 from tests.support.nats_keys import make_key as make_nkey
 from tests.support.paths import REPO
 from tests.support.servers import Nats, free_port
@@ -81,8 +81,8 @@ class Installation:
         self.nats.kill()
         shutil.rmtree(self.nats.folder / "jetstream")
         self.nats.start()
-        self.cluster.bus.close()
-        self.cluster.bus = Publisher(self.nats.port)
+        self.cluster.publisher.close()
+        self.cluster.publisher = Publisher(self.nats.port)
 
     def lost_buckets(self) -> set[str]:
         problems = self.call("/api/v3/problems")["problems"]
@@ -105,20 +105,20 @@ class Installation:
     def renew(self) -> None:
         before = self.certificate()
         renew = f"/api/v3/certificates/{NAME}/renew"
-        wait_until(lambda: self.gateway.internal(renew, "POST")[0] < 300, what=self.gateway.log)
-        wait_until(lambda: self.certificate() not in (before, None), what=self.gateway.log)
+        wait_until(lambda: self.gateway.internal(renew, "POST")[0] < 300, description=self.gateway.log)
+        wait_until(lambda: self.certificate() not in (before, None), description=self.gateway.log)
 
     def record_usage(self) -> None:
         """Make a model call, and wait until the gateway has written its usage to the bucket."""
 
         def revision() -> int:
-            info = ask(self.nats, jetstream.bucket_question("smartgw-usage"))
+            info = jetstream_request(self.nats, jetstream.bucket_info_subject("smartgw-usage"))
             return int(info.get("state", {}).get("last_seq", 0))
 
         before = revision()
         call = json.dumps({"model": "m", "messages": [{"role": "user", "content": "hi"}]}).encode()
-        wait_until(lambda: self.gateway.ask(SHOP, CHAT, "POST", body=call).status == 200)
-        wait_until(lambda: revision() > before, what=self.gateway.log)
+        wait_until(lambda: self.gateway.request(SHOP, CHAT, "POST", body=call).status == 200)
+        wait_until(lambda: revision() > before, description=self.gateway.log)
 
     def wait_writable(self) -> None:
         wait_until(
@@ -155,7 +155,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
             site.call(RECORD, "PUT", {"ttl": 60, "rdata": ["192.0.2.1"]})
             site.call(f"{ZONE}/dnssec", "PUT")
             site.cluster.host(each(model), "shop")
-            wait_until(site.certificate, what=site.gateway.log)
+            wait_until(site.certificate, description=site.gateway.log)
             wait_until(site.accounts)
             site.record_usage()
             yield site
@@ -189,9 +189,9 @@ def test_everything_is_back_after_losing_all_disks(
     assert "live data in smartgw-certs." in " ".join(capsys.readouterr().err.split())
     assert site.run("restore", "--force", file) == 0
 
-    wait_until(lambda: site.data() == data, what=site.data)
+    wait_until(lambda: site.data() == data, description=site.data)
     site.renew()
-    wait_until(lambda: site.accounts() == accounts, what=site.accounts)
+    wait_until(lambda: site.accounts() == accounts, description=site.accounts)
 
 
 def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
@@ -210,7 +210,7 @@ def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
 
     site.wipe_nats()
     expected = {"smartgw", "smartgw-certs", "smartgw-usage"}
-    wait_until(lambda: site.lost_buckets() == expected, what=site.lost_buckets)
+    wait_until(lambda: site.lost_buckets() == expected, description=site.lost_buckets)
     assert site.certificate() == certificate
     assert site.run("backup", file) == 1
     assert file.read_bytes() == saved
@@ -221,7 +221,7 @@ def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
     assert "--from-gateway" in capsys.readouterr().err
     assert site.run("restore", "--from-gateway") == 0
     assert site.run("restore", "--only", "usage", file) == 0
-    wait_until(lambda: not site.lost_buckets(), what=site.lost_buckets)
+    wait_until(lambda: not site.lost_buckets(), description=site.lost_buckets)
     site.wait_writable()
     assert site.data() == data
     assert site.certificate() == certificate
@@ -246,7 +246,7 @@ def test_going_back_needs_force_and_keeps_zone_serials_rising(
     assert json.loads(capsys.readouterr().out)["changes"]["smartgw"]["delete"] >= 1
     assert site.data() == changed
     assert site.run("restore", "--force", file) == 0
-    wait_until(lambda: site.data() == data, what=site.data)
+    wait_until(lambda: site.data() == data, description=site.data)
     assert site.call(ZONE)["serial"] > serial
     site.wait_writable()
     assert site.gateway.internal("/api/v3/changes")[0] == 200

@@ -6,7 +6,7 @@ from pathlib import Path
 from smartgw.commands.main import main
 from smartgw.state import jetstream
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.jetstream_api import ask
+from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats
 
 
@@ -23,18 +23,18 @@ def test_a_new_gateway_rejects_writes_until_the_bucket_is_restored(tmp_path: Pat
         wait_until(lambda: running.internal("/api/v3/apps/shop", "PUT", {})[0] < 300)
         file = str(tmp_path / "backup")
         assert main(["backup", file, "--config", str(running.config)]) == 0
-        ask(nats, f"$JS.API.STREAM.DELETE.{jetstream.stream('smartgw')}")
-        wait_until(lambda: reports_loss(running), what=running.log)
+        jetstream_request(nats, f"$JS.API.STREAM.DELETE.{jetstream.stream('smartgw')}")
+        wait_until(lambda: reports_loss(running), description=running.log)
 
         fresh = cluster.gateway()
-        wait_until(lambda: reports_loss(fresh), what=fresh.log)
+        wait_until(lambda: reports_loss(fresh), description=fresh.log)
         wait_until(lambda: fresh.internal("/api/v3/apps/blog", "PUT", {})[0] != 503)
         status, body = fresh.internal("/api/v3/apps/blog", "PUT", {})
         assert (status, b"bucket_lost" in body) == (409, True)
         assert running.internal("/api/v3/apps/shop")[0] == 200
 
         assert main(["restore", file, "--config", str(fresh.config)]) == 0
-        wait_until(lambda: fresh.internal("/api/v3/apps/shop")[0] == 200, what=fresh.log)
+        wait_until(lambda: fresh.internal("/api/v3/apps/shop")[0] == 200, description=fresh.log)
         wait_until(lambda: fresh.internal("/api/v3/apps/blog", "PUT", {})[0] < 300)
     finally:
         cluster.stop()

@@ -57,7 +57,7 @@ def test_what_is_decided_of_an_app(cluster: Cluster, workers: int) -> None:
     # R04: names are registered in Unicode and requested as A-labels; raw UTF-8 is not a hostname.
     put(cluster, register(app_id="shop", label="store", hostnames=["münchen.example"]))
     wait_reason(gateways, "xn--mnchen-3ya.example", "")
-    assert gateways[0].ask("münchen.example".encode().decode("latin1")).status == 400
+    assert gateways[0].request("münchen.example".encode().decode("latin1")).status == 400
     for state in ("suspended", "retired"):
         put(cluster, register(app_id="shop", hostnames=["www.shop.example"], state=state))
         wait_reason(gateways, hostnames[0], f"app_{state}")
@@ -82,7 +82,7 @@ def test_who_is_enrolled_by_the_platform(cluster: Cluster) -> None:
     (gateway,) = cluster.start(sharing(cluster))
     ours, file_host = Host(cluster, "late", ["shop"]), cluster.host(app="mail")
     cluster.hosts.append(ours)
-    cluster.beating.add(ours)
+    cluster.heartbeating.add(ours)
     ours.publish()
     other = Host(cluster, "other", ["mail"]).identity.public_key
     put(
@@ -137,7 +137,7 @@ def test_a_full_resync_under_load(cluster: Cluster) -> None:
     def ask() -> None:
         while not stop.is_set():
             for hostname in hostnames:
-                statuses[gateway.ask(hostname).status] += 1
+                statuses[gateway.request(hostname).status] += 1
 
     asking = threading.Thread(target=ask)
     asking.start()

@@ -14,7 +14,7 @@ from tests.support.gateway import (
     Host,
     wait_until,
 )
-from tests.support.generations import Activated
+from tests.support.generations import SocketActivatedGateway
 from tests.support.restarting_gateway import KeepingGateway, bus_back, kill_while_it_writes
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import answering
@@ -59,28 +59,28 @@ def test_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     readiness = gateway.readiness()
     assert readiness["missing"] == []
     assert gateway.says("hosts_from_cache: The host list was restored from a cache saved ")
-    assert gateway.ask(good.hostname).status == 200
+    assert gateway.request(good.hostname).status == 200
     assert gateway.hosts()[good.host_id]["apps"] == list(good.apps)
-    wait_until(lambda: gateway.state(gone.host_id) == "unhealthy", what="gone: unhealthy")
+    wait_until(lambda: gateway.state(gone.host_id) == "unhealthy", description="gone: unhealthy")
     assert gateway.state(stolen.host_id) == "unhealthy"
-    assert gateway.ask(stolen.hostname).status == 503
-    assert gateway.ask(gone.hostname).status == 503
+    assert gateway.request(stolen.hostname).status == 503
+    assert gateway.request(gone.hostname).status == 503
     assert moved.host_id not in gateway.hosts()
     assert stolen.upstream.requests == [] or all(
         request.raw_target == b"/.well-known/smartgw/challenge"
         for request in stolen.upstream.requests
     )
     # 11.2: missing information must never result in "unknown host".
-    assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 503
+    assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 503
     assert gateway.snapshot()["restored"]["hosts"] == 4
     assert gateway.snapshot()["generation"] == 1
     assert gateway.says("nats_down: NATS is down")
 
     bus_back(cluster)
-    wait_until(lambda: gateway.readiness()["degraded"] == [], what="nothing degraded")
-    assert gateway.ask(good.hostname).status == 200
-    wait_until(lambda: gateway.ask(f"nobody.{BASE_DOMAIN}").status == 404)
-    wait_until(lambda: gateway.snapshot()["generation"] > 1, what="a new snapshot")
+    wait_until(lambda: gateway.readiness()["degraded"] == [], description="nothing degraded")
+    assert gateway.request(good.hostname).status == 200
+    wait_until(lambda: gateway.request(f"nobody.{BASE_DOMAIN}").status == 404)
+    wait_until(lambda: gateway.snapshot()["generation"] > 1, description="a new snapshot")
 
 
 def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
         "discovery": {"heartbeat_interval": 1.0, "max_missed_heartbeats": round(PATIENCE)},
         "processes": {"shutdown_delay": 0.0, "drain_timeout": 1.0},
     }
-    gateway = Activated(cluster, changes)
+    gateway = SocketActivatedGateway(cluster, changes)
     cluster.gateways.append(gateway)
     gateway.start()
     host = cluster.host()
@@ -103,7 +103,7 @@ def test_activated_without_a_bus(cluster: Cluster, tmp_path: Path) -> None:
     with gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         gateway.spawn()
-        assert client.answer().status == 200, "it waited in the queue"
+        assert client.read_response().status == 200, "it waited in the queue"
 
 
 def test_without_bus_and_snapshot(cluster: Cluster, tmp_path: Path) -> None:
@@ -122,12 +122,12 @@ def test_without_bus_and_snapshot(cluster: Cluster, tmp_path: Path) -> None:
     missing = gateway.readiness()["missing"]
     assert "bus: not connected" in missing
     assert "snapshot: refused (bad_signature)" in missing
-    assert gateway.ask(host.hostname).status == 503
+    assert gateway.request(host.hostname).status == 503
     assert [path.name for path in folder.glob("*.refused*")] == ["snapshot.refused-bad_signature-1"]
     bus_back(cluster)
-    wait_until(gateway.ready, what="ready")
+    wait_until(gateway.ready, description="ready")
     cluster.wait_healthy(host)
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200
 
 
 def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: Path) -> None:
@@ -138,17 +138,17 @@ def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: P
     gateway = KeepingGateway(cluster, tmp_path / "state", discovery={"heartbeat_interval": 1.0})
     whole = 1.0
     gateway.spawn_and_wait()
-    wait_until(lambda: not gateway.says("bus: not connected"), what="NATS to connect")
+    wait_until(lambda: not gateway.says("bus: not connected"), description="NATS to connect")
     cluster.nats.kill()
-    wait_until(lambda: gateway.says("bus: not connected"), what="NATS to disconnect")
+    wait_until(lambda: gateway.says("bus: not connected"), description="NATS to disconnect")
     time.sleep(2 * whole + 1)
     assert gateway.says("table: waiting one heartbeat interval to discover hosts")
-    assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 503
+    assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 503
     bus_back(cluster)
     began = time.monotonic()
-    wait_until(gateway.ready, what="ready")
+    wait_until(gateway.ready, description="ready")
     assert time.monotonic() - began > whole
-    assert gateway.ask(f"nobody.{BASE_DOMAIN}").status == 404
+    assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 404
 
 
 def test_a_disk_that_fails(cluster: Cluster, tmp_path: Path) -> None:
@@ -162,13 +162,13 @@ def test_a_disk_that_fails(cluster: Cluster, tmp_path: Path) -> None:
     host = cluster.host()
     wait_until(lambda: gateway.snapshot()["generation"] > 0)
     (tmp_path / "in").rename(tmp_path / "gone")
-    wait_until(lambda: gateway.says("the hosts cannot be saved"), what="degraded")
+    wait_until(lambda: gateway.says("the hosts cannot be saved"), description="degraded")
     assert gateway.readiness()["ready"]
-    assert gateway.ask(host.hostname).status == 200
+    assert gateway.request(host.hostname).status == 200
     time.sleep(0.3)
     assert gateway.log().count("cannot be saved") <= 2  # once for each of its two files
     (tmp_path / "in").mkdir()
-    wait_until(lambda: gateway.readiness()["degraded"] == [], what="written again")
+    wait_until(lambda: gateway.readiness()["degraded"] == [], description="written again")
     assert (tmp_path / "in/state/snapshot").exists()
 
 

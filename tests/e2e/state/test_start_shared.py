@@ -45,7 +45,7 @@ def test_it_serves_by_what_was_decided(cluster: Cluster, tmp_path: Path, workers
     shop, mail = cluster.host(app="shop"), cluster.host(app="mail")
     late = Host(cluster, "late", ["late"])
     cluster.hosts.append(late)
-    cluster.beating.add(late)
+    cluster.heartbeating.add(late)
     put(
         cluster,
         register(app_id="shop", label="store", hostnames=["www.shop.example"]),

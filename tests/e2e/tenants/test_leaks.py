@@ -61,7 +61,7 @@ def test_issued_tokens_reach_neither_the_app_nor_its_login_service(
         (f"Sec-WebSocket-Protocol: chat, smartgw.{SESSION}", "chat"),
     ):
         server.requests.clear()
-        assert platform.gateway.ask(hostname, "/", "GET", header).status == 200
+        assert platform.gateway.request(hostname, "/", "GET", header).status == 200
         name = header.partition(":")[0]
         assert [request.one(name) for request in server.requests] == [left, left], name
 
@@ -70,14 +70,14 @@ def test_an_apps_own_credentials_pass(platform: Platform, server: Upstream) -> N
     hostname = new_app(platform, server)
     others = token(aud="the-app"), token(iss="https://other.example"), "opaque"
     for value in ("Basic YTpi", *(f"Bearer {one}" for one in others)):
-        platform.gateway.ask(hostname, "/", "GET", f"Authorization: {value}")
+        platform.gateway.request(hostname, "/", "GET", f"Authorization: {value}")
         assert server.requests[-1].one("authorization") == value
 
 
 def test_the_platform_still_gets_tokens(platform: Platform, server: Upstream) -> None:
     """Its login service for all apps is also exempt from the tenant's networks."""
     header = f"Cookie: a=1; session={SESSION}"
-    platform.gateway.ask(new_app(platform, server, tenant="default"), "/", "GET", header)
+    platform.gateway.request(new_app(platform, server, tenant="default"), "/", "GET", header)
     assert SIGNATURE in server.requests[-1].one("cookie")
     host = platform.cluster.host()
     change = {
@@ -87,7 +87,7 @@ def test_the_platform_still_gets_tokens(platform: Platform, server: Upstream) ->
     }
     platform.done("POST", "changes?wait=30", change)
     try:
-        answer = platform.gateway.ask(host.hostname, "/", "GET", header)
+        answer = platform.gateway.request(host.hostname, "/", "GET", header)
     finally:
         platform.done("POST", "changes?wait=30", {"plugins": []})
     assert answer.status == 200
@@ -108,7 +108,7 @@ def test_routes_cannot_guess_a_token(platform: Platform, server: Upstream) -> No
     ]
     hostname = new_app(platform, server, routes=routes)
     for value in (SESSION, f"smartgw.{SESSION}"):
-        assert platform.gateway.ask(hostname, "/", "GET", f"X-Api-Key: {value}").body == b"present"
+        assert platform.gateway.request(hostname, "/", "GET", f"X-Api-Key: {value}").body == b"present"
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["before the plugins", "after the plugins"])
@@ -136,7 +136,7 @@ def test_guarded_headers_do_not_pass_as_trailers(
         if late:
             wait_until(lambda: len(server.requests) == 2)
             client.send(end)
-        answer = client.answer("POST")
+        answer = client.read_response("POST")
     assert server.requests[-1].trailers == answer.trailers == [(b"X-Sum", b"1")]
 
 
@@ -151,8 +151,8 @@ def test_a_cookie_domain_is_shared_within_a_tenant_only(
     new_app(platform, server, adding, {"respond": {"status": 200}}, hostnames=["rule.corp.example"])
 
     def cookies() -> set[str]:
-        answers = (platform.gateway.ask(f"{name}.corp.example") for name in ("host", "rule"))
-        return {answer.one("set-cookie") for answer in answers}
+        answers = (platform.gateway.request(f"{name}.corp.example") for name in ("host", "rule"))
+        return {answer.header("set-cookie") for answer in answers}
 
     assert cookies() == {cookie}
     for tenant, expected in (("beta", "a=b; Path=/"), ("acme", cookie), (None, "a=b; Path=/")):

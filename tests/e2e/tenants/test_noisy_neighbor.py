@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.api.issuer import token
 from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.local_plane import responding
+from tests.support.local_plane import static_response_rules
 from tests.support.tenant_gateways import Platform, Told, platform_of
 from tests.support.upstreams import Upstream, serve
 
@@ -157,7 +157,7 @@ class NoisyTenant:
                 self.call(method, path, body)
                 return quota in self.exceeded
 
-            wait_until(reached, what=quota)
+            wait_until(reached, description=quota)
 
         headers = {
             "Authorization": f"Bearer {self._token}",
@@ -174,7 +174,7 @@ class NoisyTenant:
                     connection.request("PUT", "/api/v3/apps/n5", headers=headers)
                 return self.call("GET", "apps/n5").status == 429
 
-            wait_until(stall_more, what=lambda: self.writes)
+            wait_until(stall_more, description=lambda: self.writes)
             self._platform.done("GET", "apps/quiet", token=token(tenants=["quiet"]))
         reach("write_bytes_per_minute", "POST", "changes", {"note": "x" * 900_000})
         self._platform.done("PUT", "tenants/noisy", RECORD | {"quotas": LOWERED | WRITE_RATE})
@@ -189,7 +189,7 @@ class NoisyTenant:
     def send_request(self) -> None:
         number = next(self._numbers)
         hostname = f"n{2 + number % 3}.{BASE_DOMAIN}"
-        self.requests[self._platform.gateway.ask(hostname, f"/{number % 20}").status] += 1
+        self.requests[self._platform.gateway.request(hostname, f"/{number % 20}").status] += 1
 
 
 @pytest.mark.slow
@@ -209,7 +209,7 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
         }
         change = {"apps": {"quiet": {"tenant": "quiet"}}, "rules": {"quiet": rules}}
         platform.done("POST", "changes?wait=30", change)
-        wait_until(lambda: gateway.ask(f"quiet.{BASE_DOMAIN}").status == 200)
+        wait_until(lambda: gateway.request(f"quiet.{BASE_DOMAIN}").status == 200)
 
         statuses: Counter[int] = Counter()
         latencies: list[float] = []
@@ -217,7 +217,7 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
 
         def observe() -> None:
             began = time.monotonic()
-            statuses[gateway.ask(f"quiet.{BASE_DOMAIN}").status] += 1
+            statuses[gateway.request(f"quiet.{BASE_DOMAIN}").status] += 1
             latencies.append(time.monotonic() - began)
             memory.append(resident_mib(gateway.pid))
 
@@ -225,7 +225,7 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
             began = time.monotonic()
             hostname = f"{app_id}.{BASE_DOMAIN}"
             # Several connections in a row, so that both workers are likely to be asked.
-            wait_until(lambda: all(text in gateway.ask(hostname).body for _ in range(8)))
+            wait_until(lambda: all(text in gateway.request(hostname).body for _ in range(8)))
             return time.monotonic() - began
 
         noisy = NoisyTenant(platform)
@@ -233,8 +233,8 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
             noisy.use_all_quotas(f"https://127.0.0.1:{silent.getsockname()[1]}")
             with repeating(noisy.rewrite_rules, noisy.rewrite_app, *[noisy.send_request] * 2):
                 for done in range(REWRITES):
-                    wait_until(lambda: noisy.rewrites > done, what=lambda: noisy.writes)  # noqa: B023
-                change = {"apps": {"new": {}}, "rules": {"new": responding("deployed")}}
+                    wait_until(lambda: noisy.rewrites > done, description=lambda: noisy.writes)  # noqa: B023
+                change = {"apps": {"new": {}}, "rules": {"new": static_response_rules("deployed")}}
                 platform.done("POST", "changes", change, token(tenants=["quiet"]))
                 deployed = seconds_until("new", b"deployed")
                 assert gateway.internal("/readyz")[0] == 200

@@ -45,7 +45,7 @@ def behind_login(url: str) -> dict[str, Any]:
 
 
 def status(two: Ruled, hostname: str, cluster: str = "c1") -> int:
-    return two.gateways[cluster].ask(hostname).status
+    return two.gateways[cluster].request(hostname).status
 
 
 @pytest.mark.parametrize("rules_of", [to_url, behind_login])
@@ -95,7 +95,7 @@ def test_gateways_reject_requests_to_a_tenants_url(two: Ruled, rules_of: Any) ->
             assert status(two, new_app(two, tenant, **rules_of(balancer.address))) == 200
             sent = balancer.requests[-1].fields
             via = ", ".join(value.decode() for name, value in sent if name.lower() == b"via")
-            outcomes[tenant] = two.gateways["c2"].ask(target, "/", "GET", f"Via: {via}").status
+            outcomes[tenant] = two.gateways["c2"].request(target, "/", "GET", f"Via: {via}").status
     finally:
         balancer.close()
     assert outcomes == {None: 200, "acme": 508}

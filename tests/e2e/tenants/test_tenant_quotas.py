@@ -141,7 +141,7 @@ def test_write_rates_are_per_tenant(platform: Platform, quota: str, limit: int) 
         platform.done("POST", "changes", dry_run, token(tenants=[tenant], sub=subject))
     answer = platform.call("POST", "changes", dry_run, token(tenants=[tenant], sub="c"))
     assert (answer.status, answer.body["error"]["quota"]) == (429, quota)
-    assert int(answer.fields["Retry-After"]) > 0
+    assert int(answer.headers["Retry-After"]) > 0
     platform.done("GET", "apps", token=token(tenants=[tenant]))
     platform.done("POST", "changes", dry_run, token(tenants=["idle"], sub="a"))
 

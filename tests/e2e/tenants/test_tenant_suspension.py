@@ -5,7 +5,7 @@ import pytest
 from smartgw.commands.main import main
 from tests.support.api.issuer import token
 from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.local_plane import responding
+from tests.support.local_plane import static_response_rules
 from tests.support.tenant_gateways import platform_of
 
 
@@ -19,23 +19,23 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
 
         def expect(**wanted: int) -> None:
             def statuses() -> dict[str, int]:
-                return {app: platform.gateway.ask(f"{app}.{BASE_DOMAIN}").status for app in wanted}
+                return {app: platform.gateway.request(f"{app}.{BASE_DOMAIN}").status for app in wanted}
 
-            wait_until(lambda: statuses() == wanted, what=statuses)
+            wait_until(lambda: statuses() == wanted, description=statuses)
 
         apps = {
             "shop": {"tenant": "acme", "hostnames": ["shop.example.com"]},
             "off": {"tenant": "acme", "state": "suspended"},
             "other": {"tenant": "beta"},
         }
-        rules = {app: responding("ok") for app in apps}
+        rules = {app: static_response_rules("ok") for app in apps}
         platform.done("POST", "changes?wait=30", {"apps": apps, "rules": rules})
         own = token(tenants=["acme"])
         both = token(tenants=["acme", "beta"])
         assert smartgw("tenants set acme --apps 5") == 0
         assert smartgw("tenants suspend acme") == 0
         expect(shop=503, off=503, other=200)
-        assert b"app_suspended" in platform.gateway.ask("shop.example.com").body
+        assert b"app_suspended" in platform.gateway.request("shop.example.com").body
         capsys.readouterr()
         assert smartgw("apps") == 0
         rows = [line.split()[:4] for line in capsys.readouterr().out.splitlines()]
@@ -57,19 +57,19 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
                 ("DELETE", "apps/shop/rules", None),
                 ("PUT", "secrets/s?tenant=acme", {"value": "v"}),
                 ("POST", "keys", {"apps": ["*"], "tenant": "acme"}),
-                ("POST", "changes", {"rules": {"shop": responding("changed")}}),
+                ("POST", "changes", {"rules": {"shop": static_response_rules("changed")}}),
             ):
                 answer = platform.call(method, path, body, bearer)
                 assert answer.outcome == (403, "not_allowed"), (path, answer.body)
                 assert "smartgw tenants resume acme" in answer.body["error"]["message"]
         assert smartgw("tenants resume acme", own) != 0
         platform.done("GET", "apps/shop", token=own)
-        platform.done("PUT", "apps/other/rules", responding("changed"), both)
+        platform.done("PUT", "apps/other/rules", static_response_rules("changed"), both)
 
         # Neither another write of the record nor a new app escapes the suspension.
         assert platform.done("PUT", "tenants/acme", {"apps": 6})["suspended"]
         platform.done("PUT", "apps/late?wait=30", {"tenant": "acme"})
-        assert b"app_suspended" in platform.gateway.ask(f"late.{BASE_DOMAIN}").body
+        assert b"app_suspended" in platform.gateway.request(f"late.{BASE_DOMAIN}").body
         assert platform.call("PUT", "tenants/default", {"suspended": True}).status == 400
 
         assert smartgw("tenants resume acme") == 0

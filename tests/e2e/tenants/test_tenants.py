@@ -94,7 +94,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
             told.status,
             re.sub(names, "", told.body["error"]["message"]),
             told.outcome,
-            {**told.fields, "Content-Length": ""},
+            {**told.headers, "Content-Length": ""},
             [*told.body["error"]],
         )
 
@@ -367,12 +367,12 @@ def test_a_secret_reaches_the_app_and_nothing_else(
     shown = {"plugins": [{"headers": {"response": fields}}]}
     assert platform.call("PUT", path, shown).outcome == (400, "bad_body")
     platform.done("PUT", f"{path}?wait=30", rules)
-    assert platform.gateway.ask(host.hostname).body == b"Bearer hush-1"
+    assert platform.gateway.request(host.hostname).body == b"Bearer hush-1"
     written = [
         platform.done("PUT", "secrets/stripe?wait=30", {"value": "hush-2"}, ACME) for _ in "12"
     ]
     assert written[0]["etag"] == written[1]["etag"]
-    assert platform.gateway.ask(host.hostname).body == b"Bearer hush-2"
+    assert platform.gateway.request(host.hostname).body == b"Bearer hush-2"
     assert smartgw(platform, "secrets delete stripe --tenant acme") == 1
     assert smartgw(platform, "secrets delete stripe --tenant beta") == 0
     reads = (path, "secrets", "changes", "bundle", "events", f"explain?host={host.hostname}")
@@ -404,7 +404,7 @@ def test_secrets_follow_a_new_key_of_the_vault(platform: Platform) -> None:
     assert smartgw(other, "secrets reencrypt") == 0
     other.done("PUT", "apps/after?wait=30", {})
     asked = (host.hostname, "/", "GET", "Authorization: Basic YTpi")
-    assert [one.gateway.ask(*asked).status for one in (other, platform)] == [200, 503]
+    assert [one.gateway.request(*asked).status for one in (other, platform)] == [200, 503]
     assert "locked_secret" in json.dumps(other.done("GET", "gateways"))
     # The rules are not the last record of this change, so their revision is not its generation.
     change = {
@@ -422,4 +422,4 @@ def test_secrets_follow_a_new_key_of_the_vault(platform: Platform) -> None:
             for one in platform.done("GET", "problems")["problems"]
         )
 
-    wait_until(is_critical, what="a critical problem that names the change")
+    wait_until(is_critical, description="a critical problem that names the change")

@@ -17,10 +17,10 @@ from smartgw_hosts.sidecar.http import HEAD_TIMEOUT
 from smartgw_hosts.tunnel import connection
 from tests.support.api import issuer
 from tests.support.api.server import serving
-from tests.support.api.zone_stores import with_vault, with_zones
+from tests.support.api.zone_stores import with_encryption, with_zones
 from tests.support.dns.zones import wire, zone
 from tests.support.hosts.sidecars import sidecar
-from tests.support.hosts.tunnels import HandMadeGateway, dialing
+from tests.support.hosts.tunnels import FakeTunnelGateway, run_tunnel_host
 from tests.support.state_stores import until
 from tests.support.upstreams import Upstream, serve
 
@@ -62,9 +62,9 @@ async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -
         source = IssuerKeys(issuer.NAME, file=None, url=f"http://{address}/jwks")
         source.start()
         try:
-            await until(lambda: source.fault)
+            await until(lambda: source.error)
             endpoint.status = 200
-            await until(lambda: set(source.keys.named) == {"k1"} and not source.fault)
+            await until(lambda: set(source.keys.named) == {"k1"} and not source.error)
         finally:
             await source.stop()
 
@@ -73,11 +73,11 @@ async def test_a_signed_zone_is_signed_again_every_week(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """8.9: re-signing happens even if the zone is never modified."""
-    monkeypatch.setattr(keys, "_TICK", 0.01)
-    _, nameserver = with_zones(with_vault(tmp_path))
+    monkeypatch.setattr(keys, "_TICK_SECONDS", 0.01)
+    _, nameserver = with_zones(with_encryption(tmp_path))
     origin = wire("a.z.")
     now = time.time()
-    nameserver.keys.wall = lambda: now
+    nameserver.keys.clock = lambda: now
 
     def signatures_expire_at() -> int:
         served = nameserver.zones.catalog.find(origin, SOA)
@@ -108,20 +108,20 @@ def test_the_sidecar_times_out_an_incomplete_request() -> None:
         running.connect() as client,
     ):
         client.send(b"GET / HT")
-        running.grants(HEAD_TIMEOUT)
-        running.clock.ahead += 3_600
-        assert client.answer().status == 408
+        running.wait_for_deadline(HEAD_TIMEOUT)
+        running.clock.offset += 3_600
+        assert client.read_response().status == 408
 
 
 def test_a_host_replaces_a_tunnel_whose_pings_go_unanswered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """13.7: the connection stays open, as it does when a NAT device forgets it."""
-    gateway = HandMadeGateway()
-    with closing(Upstream(serve)) as app, dialing(gateway, app.port):
+    gateway = FakeTunnelGateway()
+    with closing(Upstream(serve)) as app, run_tunnel_host(gateway, app.port):
         monkeypatch.setattr(connection, "PING_SECONDS", 1.0)
         with gateway.tunnel():
-            gateway.downstream().rest()  # returns when the host closes the connection
+            gateway.downstream().read_to_end()  # returns when the host closes the connection
             monkeypatch.undo()
         with gateway.tunnel() as replacement:
-            assert replacement.answer(replacement.request("/")).status == 200
+            assert replacement.read_response(replacement.request("/")).status == 200

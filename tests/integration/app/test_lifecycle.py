@@ -21,7 +21,7 @@ from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.worker import topics
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.kinds import key_of
 from smartgw.state.service import SharedState
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -51,13 +51,13 @@ def settings_in(folder: Path) -> Settings:
     )
 
 
-def sample_state() -> Desired:
+def sample_state() -> ConfigState:
     records = (
         ApiKey("0" * 12, "0" * 64, ("shop",)),
         register(app_id="shop"),
         Enrollment("shop-1", identity_of("shop-1").public_key, "east", ("shop",)),
     )
-    return Desired().after({key_of(record): record for record in records})[0]
+    return ConfigState().with_change({key_of(record): record for record in records})[0]
 
 
 async def test_keys_are_applied_before_apps_and_apps_before_enrollments(tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ async def test_keys_are_applied_before_apps_and_apps_before_enrollments(tmp_path
     plane.reset_mock()
 
     state = sample_state()
-    core.acceptance.follow(state, state.whole())
+    core.applier.apply(state, state.full_diff())
 
     assert [one[0] for one in plane.method_calls] == ["publish", "register", "declare"]
     assert plane.publish.call_args.args[0] is topics.API_KEYS
@@ -83,7 +83,7 @@ async def test_the_cached_state_is_applied_before_hosts_are_discovered(
     start_discovery = Discovery.start
     enrolled: list[str] = []
 
-    async def load_state(self: SharedState) -> Desired:
+    async def load_state(self: SharedState) -> ConfigState:
         return sample_state()
 
     async def start(self: Discovery, *args: Any) -> None:
@@ -118,7 +118,7 @@ async def test_the_internal_api_answers_until_all_other_parts_have_stopped(
 
         return stop_and_query
 
-    parts: list[Any] = [*core.features, core.heartbeat, core.shared, core.bus, core.counting]
+    parts: list[Any] = [*core.features, core.heartbeat, core.shared, core.nats_client, core.counter_store]
     for part in parts:
         monkeypatch.setattr(part, "stop", then_query(type(part).__name__, part.stop))
     await gateway.stop()

@@ -12,14 +12,14 @@ from smartgw_certs.account import (
     ChallengeProof,
     ExternalAccount,
     OrderFailed,
-    OrderWanted,
+    OrderRequest,
     new_account_key,
 )
-from smartgw_certs.admission import Way
-from smartgw_certs.checks import read
+from smartgw_certs.admission import ChallengeType
+from smartgw_certs.checks import load_certificate
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import Issued, Period, Step, Then, consequence, renewal
-from tests.support.certs.acme2certifier import EXTERNAL_KEY, PROFILES, SIGNS_AS, Acme2Certifier
+from smartgw_certs.schedule import IssuedCertificate, Period, Step, NextAction, decide_retry, renewal_time
+from tests.support.certs.acme2certifier import EXTERNAL_KEY, PROFILES, CAA_IDENTITY, Acme2Certifier
 from tests.support.certs.pebble import Pebble
 
 
@@ -31,56 +31,56 @@ def pebble() -> Iterator[Pebble]:
 
 def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
     """9.1: both names are validated by two simultaneous TXT values at the same DNS name."""
-    seen: list[ChallengeProof] = []
+    published: list[ChallengeProof] = []
     key = new_account_key()
     account = Account(pebble.directory, key, pebble.ca_file)
     names = ["smart-app.example", "*.smart-app.example"]
-    chain, private = account.order(OrderWanted(names, [Way.DNS]), seen.extend)
-    assert read(chain, private, time.time(), names).names == frozenset(names)
-    assert {proof.domain for proof in seen} == {"smart-app.example"}
-    assert len({proof.answer for proof in seen}) == 2
+    chain, private = account.order(OrderRequest(names, [ChallengeType.DNS]), published.extend)
+    assert load_certificate(chain, private, time.time(), names).names == frozenset(names)
+    assert {proof.domain for proof in published} == {"smart-app.example"}
+    assert len({proof.answer for proof in published}) == 2
     # 9.5: the account is permanent because CAA records refer to it.
     again = Account(pebble.directory, key, pebble.ca_file)
-    again.order(OrderWanted(["shop.example.com"], [Way.HTTP]), seen.extend)
-    assert again.ask().account == account.ask().account != ""
-    assert seen[-1].answer.startswith(f"{seen[-1].token}.")
+    again.order(OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), published.extend)
+    assert again.ensure_registered().account == account.ensure_registered().account != ""
+    assert published[-1].answer.startswith(f"{published[-1].token}.")
 
 
-def test_what_the_authority_refuses_has_a_consequence(pebble: Pebble) -> None:
+def test_ca_errors_are_classified(pebble: Pebble) -> None:
     """9.6: a rejection counts as a failure for the hostname, but an unreachable CA does not."""
 
-    def never(_: Sequence[ChallengeProof]) -> None:
+    def fail_if_called(_: Sequence[ChallengeProof]) -> None:
         raise AssertionError("there is nothing to prove")
 
     account = Account(pebble.directory, new_account_key(), pebble.ca_file)
-    with pytest.raises(OrderFailed) as refused:
-        account.order(OrderWanted(["under_score.example.com"], [Way.HTTP]), never)
-    assert refused.value.consequence.then is Then.LATER
+    with pytest.raises(OrderFailed) as rejection:
+        account.order(OrderRequest(["under_score.example.com"], [ChallengeType.HTTP]), fail_if_called)
+    assert rejection.value.consequence.action is NextAction.RETRY_LATER
     account.order(
-        OrderWanted(["shop.example.com"], [Way.HTTP]), lambda _: None
+        OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), lambda _: None
     )  # other hostnames are unaffected
-    silent = Account("https://localhost:1/dir", new_account_key(), pebble.ca_file)
-    with pytest.raises(OrderFailed, match="cannot be reached") as away:
-        silent.order(OrderWanted(["shop.example.com"], [Way.HTTP]), never)
-    assert away.value.consequence.then is Then.ALL_WAIT
+    unreachable_account = Account("https://localhost:1/dir", new_account_key(), pebble.ca_file)
+    with pytest.raises(OrderFailed, match="cannot be reached") as unreachable:
+        unreachable_account.order(OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), fail_if_called)
+    assert unreachable.value.consequence.action is NextAction.PAUSE_ALL
 
 
-def test_an_authority_without_renewal_information_is_told_no_replacement(
+def test_replaces_is_omitted_if_the_ca_lacks_renewal_information(
     pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """9.3: some CAs reject an order that has a field they did not advertise (mod_md 406)."""
     sent: list[object] = []
     post = client.ClientNetwork.post
 
-    def noted(network: client.ClientNetwork, url: str, told: object, **options: object) -> object:
-        sent.append(told)
-        return post(network, url, told, **options)
+    def recording_post(network: client.ClientNetwork, url: str, payload: object, **options: object) -> object:
+        sent.append(payload)
+        return post(network, url, payload, **options)
 
-    monkeypatch.setattr(client.ClientNetwork, "post", noted)
+    monkeypatch.setattr(client.ClientNetwork, "post", recording_post)
     account = Account(pebble.directory, new_account_key(), pebble.ca_file)
-    wanted = OrderWanted(["shop.example.com"], [Way.HTTP], replaces="aYhba4dGQEH.AIdl")
-    account.order(wanted, lambda _: None)
-    assert any(isinstance(one, messages.NewOrder) for one in sent)
+    order_request = OrderRequest(["shop.example.com"], [ChallengeType.HTTP], replaces="aYhba4dGQEH.AIdl")
+    account.order(order_request, lambda _: None)
+    assert any(isinstance(payload, messages.NewOrder) for payload in sent)
 
 
 @pytest.fixture(scope="module")
@@ -89,47 +89,47 @@ def authority() -> Iterator[Acme2Certifier]:
         yield server
 
 
-def test_a_renewal_names_what_it_replaces(authority: Acme2Certifier) -> None:
+def test_a_renewal_names_the_certificate_it_replaces(authority: Acme2Certifier) -> None:
     """9.3, 9.6: renewal happens within the CA's suggested window, with a safety margin."""
     external = ExternalAccount("smartgw", EXTERNAL_KEY)
     account = Account(authority.directory, new_account_key(), external=external)
-    assert account.ask().signs_as == (SIGNS_AS,)
+    assert account.ensure_registered().caa_identities == (CAA_IDENTITY,)
     (profile,) = PROFILES
     proofs: list[ChallengeProof] = []
-    names, ways = ["shop.example.com"], [Way.DNS_PERSIST, Way.HTTP]
-    chain, key = account.order(OrderWanted(names, ways, profile), proofs.extend)
+    names, methods = ["shop.example.com"], [ChallengeType.DNS_PERSIST, ChallengeType.HTTP]
+    chain, key = account.order(OrderRequest(names, methods, profile), proofs.extend)
     assert proofs == []
-    id, found = identifier(chain), read(chain, key, time.time())
-    life = Period(int(found.not_before), int(found.not_after))
+    id, found = identifier(chain), load_certificate(chain, key, time.time())
+    validity = Period(int(found.not_before), int(found.not_after))
     window, again = account.renewal_window(id)
     assert window is not None
-    assert window.end == life.end
-    assert renewal(Issued(id, life), window) <= life.end - (life.end - life.start) // 6
+    assert window.end == validity.end
+    assert renewal_time(IssuedCertificate(id, validity), window) <= validity.end - (validity.end - validity.start) // 6
     assert 60 <= again <= 86_400
     for _ in range(2):
         # The second time, the CA rejects `replaces` but still issues the certificate (acmebot
         # 1183).
-        account.order(OrderWanted(names, ways, "unknown", id), proofs.extend)
+        account.order(OrderRequest(names, methods, "unknown", id), proofs.extend)
     orders = authority.orders()
     assert [order.get("replaces") for order in orders] == [None, id, id, None]
     assert [order.get("profile") for order in orders] == [profile, None, None, None]
 
 
-def test_an_authority_may_want_an_external_account(authority: Acme2Certifier) -> None:
+def test_a_ca_can_require_external_account_binding(authority: Acme2Certifier) -> None:
     """9.6: a missing binding is reported to the operator and is not a hostname failure."""
     account = Account(authority.directory, new_account_key())
-    with pytest.raises(OrderFailed) as refused:
-        account.ask()
-    assert refused.value.consequence.then is Then.OPERATOR
+    with pytest.raises(OrderFailed) as rejection:
+        account.ensure_registered()
+    assert rejection.value.consequence.action is NextAction.OPERATOR
 
 
 def test_a_certificate_of_another_account_is_renewed() -> None:
     """9.6: Let's Encrypt rejects the replacement with `unauthorized` (go-acme/lego 2789)."""
-    assert consequence(Step.ORDER, 403, "unauthorized", replaces=True).then is Then.WITHOUT_REPLACES
-    assert consequence(Step.ORDER, 403, "unauthorized").then is Then.LATER
+    assert decide_retry(Step.ORDER, 403, "unauthorized", replaces=True).action is NextAction.WITHOUT_REPLACES
+    assert decide_retry(Step.ORDER, 403, "unauthorized").action is NextAction.RETRY_LATER
 
 
-def test_a_challenge_that_is_gone_stops_no_later_order(
+def test_an_expired_challenge_does_not_block_later_orders(
     pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """9.6: when the CA rejects a challenge response, the next order succeeds without intervention.
@@ -138,33 +138,33 @@ def test_a_challenge_that_is_gone_stops_no_later_order(
     """
     answer = client.ClientV2.answer_challenge
 
-    def late(authority: client.ClientV2, asked: messages.ChallengeBody, response: Any) -> object:
+    def answer_expired_challenge(authority: client.ClientV2, challenge_body: messages.ChallengeBody, response: Any) -> object:
         # The test cannot wait for an expiry, so it names a challenge that pebble does not know.
-        return answer(authority, asked.update(uri=f"{asked.uri}-gone"), response)
+        return answer(authority, challenge_body.update(uri=f"{challenge_body.uri}-gone"), response)
 
     account = Account(pebble.directory, new_account_key(), pebble.ca_file)
-    wanted = OrderWanted(["ended.example.com"], [Way.HTTP])
-    monkeypatch.setattr(client.ClientV2, "answer_challenge", late)
-    with pytest.raises(OrderFailed, match="404") as refused:
-        account.order(wanted, lambda _: None)
-    assert refused.value.consequence.then is Then.LATER
+    order_request = OrderRequest(["ended.example.com"], [ChallengeType.HTTP])
+    monkeypatch.setattr(client.ClientV2, "answer_challenge", answer_expired_challenge)
+    with pytest.raises(OrderFailed, match="404") as rejection:
+        account.order(order_request, lambda _: None)
+    assert rejection.value.consequence.action is NextAction.RETRY_LATER
     monkeypatch.undo()
-    chain, key = account.order(wanted, lambda _: None)
-    assert read(chain, key, time.time()).names == {"ended.example.com"}
+    chain, key = account.order(order_request, lambda _: None)
+    assert load_certificate(chain, key, time.time()).names == {"ended.example.com"}
 
 
-def test_an_abandoned_order_stops_no_later_one(pebble: Pebble) -> None:
+def test_an_abandoned_order_does_not_block_later_orders(pebble: Pebble) -> None:
     """9.6: challenges are not persisted, so an expired one cannot block renewals."""
 
     def fail(_: Sequence[ChallengeProof]) -> None:
         raise InterruptedError
 
     account = Account(pebble.directory, new_account_key(), pebble.ca_file)
-    wanted = OrderWanted(["again.example.com"], [Way.HTTP])
+    order_request = OrderRequest(["again.example.com"], [ChallengeType.HTTP])
     with pytest.raises(InterruptedError):
-        account.order(wanted, fail)
-    chain, key = account.order(wanted, lambda _: None)
-    assert read(chain, key, time.time()).names == {"again.example.com"}
+        account.order(order_request, fail)
+    chain, key = account.order(order_request, lambda _: None)
+    assert load_certificate(chain, key, time.time()).names == {"again.example.com"}
 
 
 def test_the_contact_address_is_set_and_updated(pebble: Pebble) -> None:
@@ -174,14 +174,14 @@ def test_the_contact_address_is_set_and_updated(pebble: Pebble) -> None:
     def account(contact: str | None) -> Account:
         return Account(pebble.directory, key, pebble.ca_file, contact=contact)
 
-    url = account("first@example.com").ask().account
+    url = account("first@example.com").ensure_registered().account
     assert not account("first@example.com").update_contact()
     changed = account("second+acme@example.com")
     assert changed.update_contact()
-    assert changed.ask().account == url
+    assert changed.ensure_registered().account == url
     assert not account(None).update_contact()
     rejected = account("not an address")
     with pytest.raises(OrderFailed, match="invalidContact"):
         rejected.update_contact()
-    assert rejected.order(OrderWanted(["shop.example.com"], [Way.HTTP]), lambda _: None)
+    assert rejected.order(OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), lambda _: None)
     assert not account("second+acme@example.com").update_contact()

@@ -45,43 +45,43 @@ def test_help_lists_public_commands_in_50_lines(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize("name", main.COMMANDS)
 def test_each_command_has_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: every command has help text and supports --json."""
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exc_info:
         main.main([name, "--help"])
-    assert ended.value.code == 0
+    assert exc_info.value.code == 0
     assert "--json" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("argv", [[], ["nothing"], ["check", "--nothing"], ["keypairs", "create"]])
-def test_wrong_usage_is_2(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_errors_exit_with_code_2(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: usage errors are printed to stderr."""
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exc_info:
         main.main(argv)
-    assert ended.value.code == 2
+    assert exc_info.value.code == 2
     assert "usage: smartgw" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("argv", [["serve"], ["check"]])
 def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
     """11.5: a command that needs an extra prints one line that says what to install."""
-    done = smartgw(*argv, without=("pydantic", "aiohttp", "uvloop", "idna"))
-    assert done.returncode == 1
-    assert f"pip install -e '{REPO}[gateway]'" in done.stderr
-    assert done.stderr.count("\n") == 1
+    result = smartgw(*argv, without=("pydantic", "aiohttp", "uvloop", "idna"))
+    assert result.returncode == 1
+    assert f"pip install -e '{REPO}[gateway]'" in result.stderr
+    assert result.stderr.count("\n") == 1
 
 
-def test_a_bare_install_has_the_commands_without_an_extra(tmp_path: Path) -> None:
+def test_a_bare_install_runs_commands_that_need_no_extra(tmp_path: Path) -> None:
     """11.5: the sidecar and the API clients need only the base SDK."""
-    light = {"nats", "nkeys", "nacl", "cffi", "_cffi_backend", "smartgw", *sys.stdlib_module_names}
-    bare = tuple(packages_distributions().keys() - light)
+    base_modules = {"nats", "nkeys", "nacl", "cffi", "_cffi_backend", "smartgw", *sys.stdlib_module_names}
+    extra_modules = tuple(packages_distributions().keys() - base_modules)
     program = (
-        f"import sys; sys.modules.update(dict.fromkeys({bare!r}));"
+        f"import sys; sys.modules.update(dict.fromkeys({extra_modules!r}));"
         "from smartgw.commands.main import COMMANDS, is_installed;"
         "print(*(name for name in COMMANDS if not is_installed(name)))"
     )
-    lacking = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert "demo" in lacking
-    assert [name for name in lacking if not main.COMMANDS[name].extras] == []
-    assert smartgw("keypairs", "create", str(tmp_path / "a.seed"), without=bare).returncode == 0
+    missing = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert "demo" in missing
+    assert [name for name in missing if not main.COMMANDS[name].extras] == []
+    assert smartgw("keypairs", "create", str(tmp_path / "a.seed"), without=extra_modules).returncode == 0
 
 
 def test_version() -> None:
@@ -89,7 +89,7 @@ def test_version() -> None:
     assert smartgw("--version").stdout.startswith("smartgw 0.")
 
 
-def test_a_reader_that_went_away_is_no_traceback() -> None:
+def test_a_closed_pipe_causes_no_traceback() -> None:
     """12.4: the command exits silently when its output pipe is closed."""
     program = "import sys; from smartgw.__main__ import main; sys.exit(main())"
     with subprocess.Popen(
@@ -105,7 +105,7 @@ def test_a_reader_that_went_away_is_no_traceback() -> None:
 
 
 @pytest.mark.parametrize("argv", [["apps", "show"], ["apps", "suspend"], ["explain"]])
-def test_an_argument_that_is_no_text(
+def test_a_non_utf8_argument_is_a_usage_error(
     argv: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.4: invalid UTF-8 causes a usage error, not a traceback."""

@@ -11,18 +11,18 @@ from typing import Any
 import pytest
 
 from smartgw.base.settings.core import AuthConfig
-from smartgw.base.telemetry.failed_requests import WrongRequest
+from smartgw.base.telemetry.failed_requests import FailedRequest
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.commands.main import main
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
-from smartgw.control.health.history import judge
-from smartgw.features.apps.terms import LlmForm
-from smartgw.proxy.explain import Question
-from tests.support.api.fakes import REFUSED, FakeGateway, FakeHost
+from smartgw.control.health.history import root_causes
+from smartgw.features.apps.terms import LlmSpec
+from smartgw.proxy.explain import ExplainRequest
+from tests.support.api.fakes import REJECTED_EXPLANATION, FakeGateway, FakeHost
 from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
-from tests.support.problems.samples import BUS, LIMITED
+from tests.support.problems.samples import NATS_FINDING, LIMITED
 from tests.support.reported_errors import GATEWAY
 
 KEY = "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
@@ -34,15 +34,15 @@ class Gateway(FakeGateway):
 
     def __init__(self) -> None:
         super().__init__()
-        self.questions: list[Question] = []
+        self.questions: list[ExplainRequest] = []
 
-    async def explain(self, question: Question) -> dict[str, Any] | None:
+    async def explain(self, question: ExplainRequest) -> dict[str, Any] | None:
         self.questions.append(question)
         return await super().explain(question)
 
 
 @pytest.fixture(autouse=True)
-def bare(monkeypatch: pytest.MonkeyPatch) -> None:
+def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ENDPOINT", "TOKEN", "TOKEN_FILE"):
         monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
 
@@ -50,7 +50,7 @@ def bare(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def gateway() -> Gateway:
     gateway = Gateway()
-    gateway.durable = MemoryStore()
+    gateway.store = MemoryStore()
     gateway.all_hosts = [FakeHost("h1"), FakeHost("h2", state="unhealthy", reason="left")]
     return gateway
 
@@ -72,13 +72,13 @@ async def run(
         operator.write([tmp_path], address)
         monkeypatch.setenv("SMARTGW_ENDPOINT", address)
 
-        async def run(*words: str) -> tuple[int, str, str]:
+        async def run(*args: str) -> tuple[int, str, str]:
             try:
-                code = await asyncio.to_thread(main, words)
+                code = await asyncio.to_thread(main, args)
             except SystemExit as end:
                 code = int(end.code or 0)
-            said = capsys.readouterr()
-            return code, said.out, said.err
+            captured = capsys.readouterr()
+            return code, captured.out, captured.err
 
         yield run
 
@@ -111,7 +111,7 @@ async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
         return json.loads((await run("apps", "show", "chat", "--json"))[1])["llm"]
 
     defaults = await settings_after()
-    settings = LlmForm.model_fields.keys()
+    settings = LlmSpec.model_fields.keys()
     assert LLM_OPTIONS.keys() == settings, "add the setting to smartgw/features/apps/cli/options.py"
     expected = dict(defaults)
     resets: list[str] = []
@@ -129,7 +129,7 @@ async def test_llm_options_need_an_llm_app(run: Run) -> None:
     assert "--protocol llm" in errors
 
 
-async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
+async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     """12.4: `smartgw apps` reads and writes app registrations."""
     assert await run("apps") == (
         0,
@@ -168,14 +168,14 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
     await run("apps", "set", "shop", "--idle-timeout", "default")
     code, out, _ = await run("apps", "show", "shop")
     assert "timeouts   response_headers=300\n" in out
-    for words, shown in (
+    for args, shown in (
         ("cookie", "cookie"),
         ("cookie:sid", "cookie=sid"),
         ("header:X-Tenant", "header=x-tenant"),
         ("address", "address"),
         ("off", "-"),
     ):
-        await run("apps", "set", "shop", "--sticky", words)
+        await run("apps", "set", "shop", "--sticky", args)
         await run("apps", "set", "shop", "--limit", "7")
         code, out, _ = await run("apps", "show", "shop")
         assert f"sticky     {shown}\n" in out
@@ -192,7 +192,7 @@ async def test_an_app_is_registered_changed_and_forgotten(run: Run) -> None:
 @pytest.mark.parametrize(
     ("action", "state"), [("suspend", "suspended"), ("retire", "retired"), ("resume", "active")]
 )
-async def test_states_have_words(run: Run, action: str, state: str) -> None:
+async def test_each_app_state_has_a_subcommand(run: Run, action: str, state: str) -> None:
     """3.4, 12.4: suspend, retire and resume change the state and nothing else."""
     await run("apps", "set", "shop", "--limit", "7", "--state", "suspended")
     code, out, _ = await run("apps", action, "shop", "--json")
@@ -204,30 +204,30 @@ async def test_states_have_words(run: Run, action: str, state: str) -> None:
     assert (code, "app other is not registered; run: smartgw apps set other" in err) == (1, True)
 
 
-async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) -> None:
+async def test_rejections_show_the_gateway_error_message(run: Run, gateway: Gateway) -> None:
     """12.4: a rejected request exits with code 1 and explains the error and the fix."""
     await run("apps", "set", "shop")
     code, _, err = await run("apps", "set", "store", "--label", "shop")
     assert (code, err) == (1, "smartgw apps: /label: shop is already used by another app\n")
     code, _, err = await run("apps", "set", "shop", "--origins", "a.example")
     assert (code, "/origins/0" in err, "scheme://host" in err) == (1, True, True)
-    wrong = ("--label", "a.b", "--hostnames", "www.a.example", "shop", "--origins", "*")
-    code, _, err = await run("apps", "set", "shop", *wrong)
+    invalid_args = ("--label", "a.b", "--hostnames", "www.a.example", "shop", "--origins", "*")
+    code, _, err = await run("apps", "set", "shop", *invalid_args)
     assert code == 1
     assert [where in err for where in ("/label: ", "/hostnames/1: ", "/origins/0: ")] == [True] * 3
-    store = gateway.durable
+    store = gateway.store
     assert isinstance(store, MemoryStore)
-    store.away = True
+    store.unavailable = True
     store.age = 90.0
     code, _, err = await run("apps", "suspend", "shop")
-    told = "the bus is away; the change was not stored: try again"
-    assert (code, err) == (1, f"smartgw apps: {told}\n")
+    expected_message = "the bus is away; the change was not stored: try again"
+    assert (code, err) == (1, f"smartgw apps: {expected_message}\n")
     code, out, _ = await run("apps")
     assert out.splitlines()[0] == "NATS is unavailable; this data is from 90 s ago"
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("apps", "burn", "shop"),
         ("apps", "set"),
@@ -244,27 +244,27 @@ async def test_refusals_are_in_the_gateways_words(run: Run, gateway: Gateway) ->
         ("dev-tokens", "create", "x", "--role", "admin"),
     ],
 )
-async def test_wrong_usage(run: Run, words: tuple[str, ...]) -> None:
+async def test_usage_errors_exit_with_code_2(run: Run, args: tuple[str, ...]) -> None:
     """12.4: invalid arguments are usage errors."""
-    code, _, err = await run(*words)
+    code, _, err = await run(*args)
     assert (code, err.startswith("usage: ")) == (2, True)
 
 
 @pytest.mark.parametrize("command", ["apps", "hosts", "enrollments", "explain", "dev-tokens"])
-async def test_help_teaches(run: Run, command: str) -> None:
+async def test_help_has_valid_examples(run: Run, command: str) -> None:
     """12.4: the examples in --help are accepted by the parser."""
     code, out, _ = await run(command, "--help")
     assert (code, "examples:" in out) == (0, True)
 
 
-async def test_nobody_there(run: Run) -> None:
+async def test_an_unreachable_gateway_is_reported(run: Run) -> None:
     """12.4: the command exits with code 1 and suggests a fix."""
     for command in ("apps", "hosts", "enrollments"):
         code, _, err = await run(command, "--endpoint", "127.0.0.1:1")
         assert (code, "cannot reach a gateway at 127.0.0.1:1" in err) == (1, True)
 
 
-async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
+async def test_an_unauthorized_user_gets_a_hint(run: Run, tmp_path: Path) -> None:
     """12.4: the error for an invalid token suggests a fix and does not print the token."""
     for command in ("apps", "hosts", "enrollments", "status", "drain"):
         code, _, err = await run(command, "--token", "a.b.c")
@@ -275,7 +275,7 @@ async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "said"),
     [
         ("apps show shpo", "app shpo not found; did you mean shop?"),
         ("apps delete shpo", "app shpo not found; did you mean shop?"),
@@ -287,13 +287,13 @@ async def test_who_may_not_is_told_what_to_do(run: Run, tmp_path: Path) -> None:
         ("enrollments delete shop-11", "enrollment shop-11 not found; did you mean shop-1?"),
     ],
 )
-async def test_the_nearest_name_is_told(run: Run, gateway: Gateway, words: str, said: str) -> None:
+async def test_the_closest_name_is_suggested(run: Run, gateway: Gateway, args: str, said: str) -> None:
     """12.4: every command suggests the closest match for a mistyped app or host."""
     gateway.all_hosts = [FakeHost("shop-1"), FakeHost("blog-1")]
     await run("apps", "set", "shop")
     await run("enrollments", "create", "shop-1", "--key", KEY, "--app", "shop")
-    command = words.partition(" ")[0]
-    assert await run(*words.split()) == (1, "", f"smartgw {command}: {said}\n")
+    command = args.partition(" ")[0]
+    assert await run(*args.split()) == (1, "", f"smartgw {command}: {said}\n")
 
 
 # ---- hosts and enrollments ----
@@ -305,8 +305,8 @@ async def test_hosts_are_shown_with_their_reasons(run: Run) -> None:
     assert code == 0
     assert [line.split()[0] for line in out.splitlines()] == ["HOST", "h2", "h1"]
     code, out, _ = await run("hosts", "list", "--state", "unhealthy", "--json")
-    (found,) = json.loads(out)["gateways"]
-    assert [host["reason"] for host in found["hosts"]] == ["left"]
+    (report,) = json.loads(out)["gateways"]
+    assert [host["reason"] for host in report["hosts"]] == ["left"]
     code, out, _ = await run("hosts", "show", "h2")
     assert "reason           left\n" in out
     assert (await run("hosts", "show", "h3"))[0] == 1
@@ -335,17 +335,17 @@ async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
     assert (code, "/key: public key" in err) == (1, True)
 
 
-async def test_what_went_wrong_is_shown_with_the_app(run: Run, gateway: Gateway) -> None:
+async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> None:
     """17.12: shows the last minute's traffic by host, errors by reason, and failed requests."""
     await run("apps", "set", "shop")
     counts = TrafficCounts()
     for host, status in (("h1", 200), ("h1", 500), ("", 503)):
         counts.count("shop", host, status, 0.01, answered=bool(host))
-    counts.fail("shop", "no_upstream")
+    counts.count_error("shop", "no_upstream")
     gateway.monitor.traffic.add(counts, 0.0)
-    asked = ("203.0.113.7", "GET", "shop.smart-app.test", "/")
+    request_details = ("203.0.113.7", "GET", "shop.smart-app.test", "/")
     gateway.monitor.requests.add(
-        [WrongRequest("app_error", "4be1-2a", 1.0, 0.25, *asked, 500, "shop", "h1", "east", "", 1)]
+        [FailedRequest("app_error", "4be1-2a", 1.0, 0.25, *request_details, 500, "shop", "h1", "east", "", 1)]
     )
     code, out, _ = await run("apps", "show", "shop")
     lines = [" ".join(line.split()) for line in out.splitlines()]
@@ -372,15 +372,15 @@ async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
     assert "  skipped    h1 is unhealthy: lease_expired" in lines
     assert "  app        shop (not registered, but announced)" in lines
     code, out, _ = await run("explain", "shop.smart-app.test", "--json")
-    (found,) = json.loads(out)["gateways"]
-    assert (found["registered"], found["status"]) == (False, 503)
+    (report,) = json.loads(out)["gateways"]
+    assert (report["registered"], report["status"]) == (False, 503)
 
 
-async def test_what_explains_the_answer_is_shown(run: Run, gateway: Gateway) -> None:
+async def test_explain_shows_related_problems(run: Run, gateway: Gateway) -> None:
     """17.9: shows the problems that any gateway reports for the app or its clusters."""
     for ago in (9, 8):
-        found = judge([LIMITED, BUS], GATEWAY)
-        gateway.monitor.history.follow(found, time.time() - ago)
+        report = root_causes([LIMITED, NATS_FINDING], GATEWAY)
+        gateway.monitor.history.update(report, time.time() - ago)
     lines = (await run("explain", "shop.smart-app.test"))[1].splitlines()
     assert lines[0] == "g1 of cluster east: 503 no_upstream"
     assert [line for line in lines if line.startswith(("critical", "info"))] == [
@@ -388,36 +388,36 @@ async def test_what_explains_the_answer_is_shown(run: Run, gateway: Gateway) -> 
     ]
 
 
-async def test_a_full_window_is_no_fault_of_hosts(run: Run, gateway: Gateway) -> None:
+async def test_explain_does_not_blame_hosts_for_a_rate_limit(run: Run, gateway: Gateway) -> None:
     """10.4: a rate-limited caller sees the limit as the reason, not a healthy host."""
     gateway.all_hosts = [
         FakeHost("h1"),
         FakeHost("h2", state="drained", reason="verified"),
         FakeHost("h3", apps=(), refused_apps=(("shop", "app_not_enrolled"),)),
     ]
-    full = "5 of 5 requests used: the rate limit for this app is 5 requests in 60 s; retry in 3 s"
+    limit_message = "5 of 5 requests used: the rate limit for this app is 5 requests in 60 s; retry in 3 s"
     gateway.explained = {
-        **REFUSED,
+        **REJECTED_EXPLANATION,
         **{"status": 429, "reason": "rate_limited"},
-        "steps": [{"step": "limit", "result": full}],
+        "steps": [{"step": "limit", "result": limit_message}],
     }
     _, out, _ = await run("explain", "shop.smart-app.test")
     lines = out.replace(f"\n{' ' * 13}", " ").splitlines()
-    assert lines[:2] == ["g1 of cluster east: 429 rate_limited", f"  limit      {full}"]
+    assert lines[:2] == ["g1 of cluster east: 429 rate_limited", f"  limit      {limit_message}"]
     assert [line for line in lines if "skipped" in line] == [
         "  skipped    h2 is drained: verified",
         "  skipped    h3 is healthy: app_not_enrolled",
     ]
 
 
-async def test_what_would_serve_it_is_shown(run: Run, gateway: Gateway) -> None:
+async def test_explain_lists_the_candidates(run: Run, gateway: Gateway) -> None:
     """10.4: candidates are listed in the order in which they would be tried."""
     host = {
         **{"host_id": "h1", "address": "http://10.0.0.5:9000", "weight": 100},
         **{"outstanding": 2, "suspect": True},
     }
     gateway.explained = {
-        **REFUSED,
+        **REJECTED_EXPLANATION,
         **{"outcome": "forwarded", "status": None, "reason": None},
         "cors": {"origin": "https://a.example", "allowed": False},
         "steps": [{"step": "plan", "result": "west serves the app"}],
@@ -439,51 +439,51 @@ async def test_what_would_serve_it_is_shown(run: Run, gateway: Gateway) -> None:
     assert "origin https://a.example may not read the response" in out
 
 
-async def test_a_url_is_followed_to_the_gateway(run: Run, gateway: Gateway) -> None:
+async def test_explain_accepts_a_url(run: Run, gateway: Gateway) -> None:
     """10.4: a URL pasted from a browser is explained with its path."""
     await run("explain", "https://ann:secret@shop.smart-app.test:8443/cart?item=7#pay")
     await run("explain", "https://shop.smart-app.test/", "--path", "/other")
-    assert [(asked.host, asked.target) for asked in gateway.questions] == [
+    assert [(request_details.host, request_details.target) for request_details in gateway.questions] == [
         ("shop.smart-app.test:8443", "/cart?item=7"),
         ("shop.smart-app.test", "/other"),
     ]
 
 
-async def test_a_hostname_that_nobody_has(run: Run, gateway: Gateway) -> None:
+async def test_explain_handles_an_unknown_hostname(run: Run, gateway: Gateway) -> None:
     """10.4, 12.4: an app ID resolves to its hostname, and a typo gets the closest match."""
     unknown = {"status": 404, "reason": "unknown_host", "app_id": None}
-    gateway.explained = {**REFUSED, **unknown}
+    gateway.explained = {**REJECTED_EXPLANATION, **unknown}
     await run("apps", "set", "shop", "--label", "store")
     code, out, _ = await run("explain", "https://stroe.smart-app.test/")
     assert (code, out.splitlines()[-1]) == (0, "did you mean store.smart-app.test?")
     assert "did you mean" not in (await run("explain", "zebra.smart-app.test"))[1]
     gateway.questions.clear()
     await run("explain", "shop")
-    assert [asked.host for asked in gateway.questions] == ["shop", "store.smart-app.test"]
+    assert [request_details.host for request_details in gateway.questions] == ["shop", "store.smart-app.test"]
 
 
 async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
     """17.9: the ID of a host, cluster, gateway or failed request is recognized."""
-    gateway.explained = {**REFUSED, "reason": "unknown_host", "app_id": None}
+    gateway.explained = {**REJECTED_EXPLANATION, "reason": "unknown_host", "app_id": None}
     code, out, _ = await run("explain", "h2")
     assert (code, out.splitlines()[0]) == (0, "g1 of cluster east: host h2 is unhealthy: left")
     assert await run("explain", "east") == (0, "g1 of cluster east is ready\n", "")
     for ago in (9, 8):
-        gateway.monitor.history.follow(judge([BUS], GATEWAY), time.time() - ago)
+        gateway.monitor.history.update(root_causes([NATS_FINDING], GATEWAY), time.time() - ago)
     # The gateway did not respond, but another gateway knows what is wrong with it.
     code, out, _ = await run("explain", "gw-1")
-    assert (code, out.splitlines()[0]) == (0, f"critical  {judge([BUS], GATEWAY)[0].message}")
-    asked = ("203.0.113.7", "GET", "shop.smart-app.test", "/cart")
+    assert (code, out.splitlines()[0]) == (0, f"critical  {root_causes([NATS_FINDING], GATEWAY)[0].message}")
+    request_details = ("203.0.113.7", "GET", "shop.smart-app.test", "/cart")
     gateway.monitor.requests.add(
         [
-            WrongRequest("no_upstream", "4be1-2a", 1.0, 0.25, *asked, 503, "shop", "", "", "", 1),
-            WrongRequest("no_upstream", "4be1-2b", 2.0, 0.25, *asked, 503, "shop", "", "", "", 1),
+            FailedRequest("no_upstream", "4be1-2a", 1.0, 0.25, *request_details, 503, "shop", "", "", "", 1),
+            FailedRequest("no_upstream", "4be1-2b", 2.0, 0.25, *request_details, 503, "shop", "", "", "", 1),
         ]
     )
     code, out, _ = await run("explain", "4be1-2a")
-    first, why, *_, now = out.splitlines()
+    first, reason, *_, now = out.splitlines()
     assert (code, first) == (0, "g1 of cluster east: 503 no_upstream")
-    assert "No healthy host" in why
+    assert "No healthy host" in reason
     assert now.endswith(" smartgw explain shop.smart-app.test/cart --method GET")
     code, out, err = await run("explain", "4be1-2c")
     assert (code, out) == (1, "")
@@ -491,15 +491,15 @@ async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [("--client", "x"), ("--method", "G T"), ("--path", "x"), ("--origin", "a b")]
+    "args", [("--client", "x"), ("--method", "G T"), ("--path", "x"), ("--origin", "a b")]
 )
-async def test_what_cannot_be_asked_about(run: Run, words: tuple[str, ...]) -> None:
+async def test_explain_rejects_invalid_queries(run: Run, args: tuple[str, ...]) -> None:
     """10.4: the error describes the valid form."""
-    code, _, err = await run("explain", "shop.smart-app.test", *words)
-    assert (code, err.startswith(f"smartgw explain: {words[0][2:]}: ")) == (1, True)
+    code, _, err = await run("explain", "shop.smart-app.test", *args)
+    assert (code, err.startswith(f"smartgw explain: {args[0][2:]}: ")) == (1, True)
 
 
-async def test_nobody_carries_traffic(run: Run, gateway: Gateway) -> None:
+async def test_explain_fails_without_a_data_plane(run: Run, gateway: Gateway) -> None:
     """10.4: explain needs a process that serves traffic."""
     gateway.broken = True
     code, _, err = await run("explain", "shop.smart-app.test")
@@ -509,7 +509,7 @@ async def test_nobody_carries_traffic(run: Run, gateway: Gateway) -> None:
 # ---- tokens ----
 
 
-async def test_an_issuer_of_ones_own(run: Run, tmp_path: Path) -> None:
+async def test_dev_tokens_creates_a_local_issuer(run: Run, tmp_path: Path) -> None:
     """12.4, 10.2: `smartgw dev-tokens create` generates a key, a key set and valid tokens."""
     key = tmp_path / "issuer.seed"
     code, out, _ = await run("dev-tokens", "init", str(key))
@@ -534,8 +534,8 @@ async def test_an_issuer_of_ones_own(run: Run, tmp_path: Path) -> None:
         caller = await credentials.caller([field])
         assert caller is not None
         assert (caller.role, caller.session_id) == ("session", "s")
-        for words in (("--ttl", "-60"), ("--audience", "x"), ("--issuer", "x")):
-            _, token, _ = await run("dev-tokens", "create", str(key), *words)
+        for args in (("--ttl", "-60"), ("--audience", "x"), ("--issuer", "x")):
+            _, token, _ = await run("dev-tokens", "create", str(key), *args)
             assert await credentials.caller([f"Bearer {token.strip()}"]) is None
     finally:
         await credentials.stop()
@@ -544,7 +544,7 @@ async def test_an_issuer_of_ones_own(run: Run, tmp_path: Path) -> None:
     assert (code, "never overwritten" in err, key.read_text()) == (1, True, seed)
 
 
-async def test_a_key_file_that_is_none(run: Run, tmp_path: Path) -> None:
+async def test_an_invalid_key_file_is_reported(run: Run, tmp_path: Path) -> None:
     """12.4: the error says how to create a key file."""
     code, _, err = await run("dev-tokens", "create", str(tmp_path / "none"))
     assert (code, "dev-tokens init" in err) == (1, True)

@@ -14,21 +14,21 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.settings.core import TimeoutsConfig
-from smartgw.cli.client import ApiEndpoint, Unreachable, ask, done
-from smartgw.cli.credentials import Reached, is_readable, of_operator
+from smartgw.cli.client import ApiEndpoint, Unreachable, send_api_request, response_body
+from smartgw.cli.credentials import ConnectionAddresses, would_expose_token, load_operator_token
 from smartgw.cli.errors import CommandError
 from smartgw.cli.operator_proof import proof
 from smartgw.commands.main import main
 from smartgw.control.api.server import serve_on
-from tests.support.api.fakes import FakeGateway, api_of
+from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.gateway import operator_token
 
 SECRET = "production.service.token"
-OWN = "token.of.demo"
+DEMO_TOKEN = "token.of.demo"
 UNAUTHORIZED = "HTTP/1.1 401 No\r\nContent-Length: 0\r\n"
 
 
-class Stranger:
+class UntrustedServer:
     """An untrusted server that records requests and returns a configurable response."""
 
     def __init__(self, host: str = "127.0.0.1", port: int = 0) -> None:
@@ -36,7 +36,7 @@ class Stranger:
         self._sock = socket.create_server((host, port), family=family)
         self.port: int = self._sock.getsockname()[1]
         self.address = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
-        self.heard: list[bytes] = []
+        self.requests: list[bytes] = []
         self.answer: Callable[[bytes], str | bytes] = lambda request: UNAUTHORIZED + "\r\n"
         threading.Thread(target=self._serve, daemon=True).start()
 
@@ -45,8 +45,8 @@ class Stranger:
             while True:
                 connection, _ = self._sock.accept()
                 with connection, contextlib.suppress(OSError):
-                    self.heard.append(connection.recv(65_536))
-                    answer = self.answer(self.heard[-1])
+                    self.requests.append(connection.recv(65_536))
+                    answer = self.answer(self.requests[-1])
                     connection.sendall(answer if isinstance(answer, bytes) else answer.encode())
 
     def close(self) -> None:
@@ -57,13 +57,13 @@ class Stranger:
 
 
 @pytest.fixture
-def strangers() -> Iterator[Callable[..., Stranger]]:
-    with ExitStack() as open_ones:
+def make_server() -> Iterator[Callable[..., UntrustedServer]]:
+    with ExitStack() as stack:
 
-        def make(host: str = "127.0.0.1", port: int = 0) -> Stranger:
-            stranger = Stranger(host, port)
-            open_ones.callback(stranger.close)
-            return stranger
+        def make(host: str = "127.0.0.1", port: int = 0) -> UntrustedServer:
+            server = UntrustedServer(host, port)
+            stack.callback(server.close)
+            return server
 
         yield make
 
@@ -77,15 +77,15 @@ def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def plant(folder: Path, *addresses: str, token: object = OWN) -> Path:
+def write_demo_file(folder: Path, *addresses: str, token: object = DEMO_TOKEN) -> Path:
     """Write a demo.json file into a directory."""
-    facts = {
+    demo_info = {
         "clusters": [{"internal": address} for address in addresses],
         "tokens": {"service": token, "session": token},
     }
     path = folder / ".demo" / "demo.json"
     path.parent.mkdir()
-    path.write_text(json.dumps(facts))
+    path.write_text(json.dumps(demo_info))
     return path
 
 
@@ -97,8 +97,8 @@ COMMANDS = [
 
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
 @pytest.mark.parametrize("by", ["variable", "file", "--token", "--token-file"])
-def test_a_demo_that_somebody_left_is_shown_its_own_token(
-    strangers: Callable[..., Stranger],
+def test_a_discovered_demo_receives_only_its_own_token(
+    make_server: Callable[..., UntrustedServer],
     folder: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -106,8 +106,8 @@ def test_a_demo_that_somebody_left_is_shown_its_own_token(
     by: str,
 ) -> None:
     """12.4: the user's token is never sent to an address that appears only in demo.json."""
-    stranger = strangers()
-    plant(folder, stranger.address)
+    server = make_server()
+    write_demo_file(folder, server.address)
     (folder / "token").write_text(SECRET)
     options = []
     if by == "variable":
@@ -118,75 +118,75 @@ def test_a_demo_that_somebody_left_is_shown_its_own_token(
         options = [by, SECRET if by == "--token" else str(folder / "token")]
     for named in ([], ["--dir", ".demo"]):
         assert main([words[0], *options, *named, *words[1:]]) == 1
-    assert SECRET.encode() not in b"".join(stranger.heard)
+    assert SECRET.encode() not in b"".join(server.requests)
     # A variable may be set globally, but an option is explicit and is therefore rejected.
-    assert (OWN.encode() in b"".join(stranger.heard)) == (by in ("variable", "file"))
-    assert ("--endpoint" in capsys.readouterr().err) == by.startswith("--") or stranger.heard
+    assert (DEMO_TOKEN.encode() in b"".join(server.requests)) == (by in ("variable", "file"))
+    assert ("--endpoint" in capsys.readouterr().err) == by.startswith("--") or server.requests
 
 
-def test_a_token_that_a_demo_has_anyway(
-    strangers: Callable[..., Stranger], folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_the_user_can_select_a_demo_token(
+    make_server: Callable[..., UntrustedServer], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.4: a token that belongs to the demo may be sent to the demo."""
-    stranger = strangers()
-    facts = json.loads(plant(folder, stranger.address).read_text())
-    facts["tokens"]["session"] = "session.of.demo"
-    (folder / ".demo/demo.json").write_text(json.dumps(facts))
+    server = make_server()
+    demo_info = json.loads(write_demo_file(folder, server.address).read_text())
+    demo_info["tokens"]["session"] = "session.of.demo"
+    (folder / ".demo/demo.json").write_text(json.dumps(demo_info))
     main(["apps", "--token", "session.of.demo"])
     monkeypatch.setenv("SMARTGW_TOKEN", "session.of.demo")
     main(["apps"])
-    assert [b"Bearer session.of.demo" in heard for heard in stranger.heard] == [True, True]
+    assert [b"Bearer session.of.demo" in requests for requests in server.requests] == [True, True]
 
 
-def test_a_token_for_a_gateway_that_is_named(
-    strangers: Callable[..., Stranger], folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_an_explicit_gateway_receives_the_user_token(
+    make_server: Callable[..., UntrustedServer], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.4: a gateway that the user specifies gets the user's token, never a demo token."""
-    stranger, other = strangers(), strangers()
-    plant(folder, other.address)
-    monkeypatch.setenv("SMARTGW_ENDPOINT", stranger.address)
+    server, other = make_server(), make_server()
+    write_demo_file(folder, other.address)
+    monkeypatch.setenv("SMARTGW_ENDPOINT", server.address)
     main(["status"])
-    assert b"authorization" not in b"".join(stranger.heard).lower()
+    assert b"authorization" not in b"".join(server.requests).lower()
     monkeypatch.setenv("SMARTGW_TOKEN", SECRET)
     main(["status"])
-    assert f"Bearer {SECRET}".encode() in stranger.heard[-1]
-    assert not other.heard
+    assert f"Bearer {SECRET}".encode() in server.requests[-1]
+    assert not other.requests
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
-def test_redirects_are_not_followed(strangers: Callable[..., Stranger], status: int) -> None:
+def test_redirects_are_not_followed(make_server: Callable[..., UntrustedServer], status: int) -> None:
     """12.4: a gateway cannot redirect a token to another server."""
-    there, elsewhere = strangers(), strangers()
-    where = f"Location: http://{elsewhere.address}/\r\nContent-Length: 0\r\n\r\n"
-    there.answer = lambda request: f"HTTP/1.1 {status} Moved\r\n{where}"
-    assert ask(ApiEndpoint(there.address, SECRET), "GET", "/x").status == status
-    assert not elsewhere.heard
+    redirector, redirect_target = make_server(), make_server()
+    redirect_headers = f"Location: http://{redirect_target.address}/\r\nContent-Length: 0\r\n\r\n"
+    redirector.answer = lambda request: f"HTTP/1.1 {status} Moved\r\n{redirect_headers}"
+    assert send_api_request(ApiEndpoint(redirector.address, SECRET), "GET", "/x").status == status
+    assert not redirect_target.requests
 
 
-def test_no_proxy_is_asked(
-    strangers: Callable[..., Stranger], monkeypatch: pytest.MonkeyPatch
+def test_http_proxies_are_not_used(
+    make_server: Callable[..., UntrustedServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.4: an HTTP proxy never sees a token."""
-    proxy, gateway = strangers(), strangers()
+    proxy, gateway = make_server(), make_server()
     for name in ("http_proxy", "HTTP_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"):
         monkeypatch.setenv(name, f"http://{proxy.address}")
-    ask(ApiEndpoint(gateway.address, SECRET), "GET", "/x")
-    assert gateway.heard
-    assert not proxy.heard
+    send_api_request(ApiEndpoint(gateway.address, SECRET), "GET", "/x")
+    assert gateway.requests
+    assert not proxy.requests
 
 
 @pytest.mark.parametrize("name", ["localhost", "LOCALHOST.", "gw.localhost"])
-def test_localhost_is_where_gateways_listen(strangers: Callable[..., Stranger], name: str) -> None:
+def test_localhost_resolves_to_the_ipv4_loopback_address(make_server: Callable[..., UntrustedServer], name: str) -> None:
     """12.4: neither DNS nor another user's server on the same port at [::1] is contacted."""
-    gateway = strangers()
-    other = strangers("::1", gateway.port)
-    ask(ApiEndpoint(f"{name}:{gateway.port}", SECRET), "GET", "/x")
-    assert gateway.heard
-    assert not other.heard
+    gateway = make_server()
+    other = make_server("::1", gateway.port)
+    send_api_request(ApiEndpoint(f"{name}:{gateway.port}", SECRET), "GET", "/x")
+    assert gateway.requests
+    assert not other.requests
     gateway.close()
     with pytest.raises(Unreachable):
-        ask(ApiEndpoint(f"{name}:{gateway.port}", SECRET), "GET", "/x")
-    assert not other.heard
+        send_api_request(ApiEndpoint(f"{name}:{gateway.port}", SECRET), "GET", "/x")
+    assert not other.requests
 
 
 @pytest.mark.parametrize(
@@ -201,64 +201,64 @@ def test_localhost_is_where_gateways_listen(strangers: Callable[..., Stranger], 
         ("134744072", "8.8.8.8", True),
     ],
 )
-def test_names_that_lead_elsewhere(host: str, reached: str, readable: bool) -> None:
+def test_hostnames_that_resolve_to_public_addresses(host: str, reached: str, readable: bool) -> None:
     """12.4: a token is not sent over plain HTTP if the hostname resolves to a public address."""
-    assert is_readable(host, Reached("10.0.0.1", reached, 9080)) is readable
+    assert would_expose_token(host, ConnectionAddresses("10.0.0.1", reached, 9080)) is readable
 
 
 @pytest.mark.parametrize("address", ["https://ann:secret@gw.example", "ann:secret@gw:9080"])
-def test_a_password_in_an_address_is_not_repeated(
+def test_a_password_in_an_address_is_not_printed(
     address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: an address with credentials is rejected without echoing any part of them."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", address)
     assert main(["status"]) == 1
-    said = capsys.readouterr()
-    assert "secret" not in said.out + said.err
-    assert "--token-file" in said.err
+    captured = capsys.readouterr()
+    assert "secret" not in captured.out + captured.err
+    assert "--token-file" in captured.err
 
 
 @pytest.mark.parametrize("token", ["se\r\ncret: 1", "secret\n", {"secret": 1}, ["secret"], ""])
-def test_what_a_demo_has_for_a_token(
-    strangers: Callable[..., Stranger],
+def test_a_malformed_demo_token_is_not_used(
+    make_server: Callable[..., UntrustedServer],
     folder: Path,
     capsys: pytest.CaptureFixture[str],
     token: object,
 ) -> None:
     """12.4: a malformed token is neither sent nor printed."""
-    stranger = strangers()
-    plant(folder, stranger.address, token=token)
+    server = make_server()
+    write_demo_file(folder, server.address, token=token)
     assert main(["status"]) == 1
-    assert b"secret" not in b"".join(stranger.heard)
+    assert b"secret" not in b"".join(server.requests)
     assert "cret" not in capsys.readouterr().err
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
-def test_the_demo_of_another_user(
-    strangers: Callable[..., Stranger], folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_another_users_demo_is_ignored_by_default(
+    make_server: Callable[..., UntrustedServer], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.4: another user's demo.json is used only with an explicit directory or under sudo."""
-    stranger = strangers()
-    os.chown(plant(folder, stranger.address), 4321, 4321)
+    server = make_server()
+    os.chown(write_demo_file(folder, server.address), 4321, 4321)
     monkeypatch.setenv("SMARTGW_TOKEN", SECRET)
     monkeypatch.delenv("SUDO_UID", raising=False)
     # Nothing may be sent to a gateway that runs at the default address.
     monkeypatch.setattr("smartgw.cli.client.DEFAULT_ENDPOINT", "127.0.0.1:1")
     main(["status"])
-    assert not stranger.heard
+    assert not server.requests
     main(["status", "--dir", ".demo"])
-    assert len(stranger.heard) == 1
+    assert len(server.requests) == 1
     monkeypatch.setenv("SUDO_UID", "4321")
     main(["status"])
-    assert len(stranger.heard) == 2
-    assert SECRET.encode() not in b"".join(stranger.heard)
+    assert len(server.requests) == 2
+    assert SECRET.encode() not in b"".join(server.requests)
 
 
 # ---- the operator token ----
 
 
 @dataclass
-class Running:
+class RunningGateway:
     """A running gateway's internal listener and operator token file."""
 
     address: str
@@ -274,8 +274,8 @@ class Running:
 
 
 @asynccontextmanager
-async def running(folder: Path, host: str = "127.0.0.1") -> AsyncIterator[Running]:
-    api, credentials = api_of(FakeGateway())
+async def running(folder: Path, host: str = "127.0.0.1") -> AsyncIterator[RunningGateway]:
+    api, credentials = make_fake_api(FakeGateway())
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server(
         (host, 0), family=family, dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6()
@@ -285,23 +285,23 @@ async def running(folder: Path, host: str = "127.0.0.1") -> AsyncIterator[Runnin
         try:
             credentials.operator.write([folder], address)
             assert credentials.operator.path is not None
-            yield Running(address, credentials.operator.path)
+            yield RunningGateway(address, credentials.operator.path)
         finally:
             await runner.cleanup()
 
 
-async def asked(address: str) -> int:
-    return (await asyncio.to_thread(ask, ApiEndpoint(address), "GET", "/api/v3/status")).status
+async def request_as_operator(address: str) -> int:
+    return (await asyncio.to_thread(send_api_request, ApiEndpoint(address), "GET", "/api/v3/status")).status
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::"])
-async def test_the_operator_is_let_in(folder: Path, host: str) -> None:
+async def test_the_operator_is_authenticated_automatically(folder: Path, host: str) -> None:
     """10.1: the gateway's own user needs no explicit token, whatever the listen address."""
     async with running(folder, host) as gateway:
         for address in (gateway.address, f"http://{gateway.address}", f"localhost:{gateway.port}"):
-            assert await asked(address) == 200
+            assert await request_as_operator(address) == 200
         if host == "::":
-            assert await asked(f"[::1]:{gateway.port}") == 200
+            assert await request_as_operator(f"[::1]:{gateway.port}") == 200
         assert (
             await asyncio.to_thread(operator_token, ApiEndpoint(gateway.address)) == gateway.token
         )
@@ -309,44 +309,44 @@ async def test_the_operator_is_let_in(folder: Path, host: str) -> None:
 
 @pytest.mark.parametrize("host", ["127.0.0.2", "::1"])
 @pytest.mark.parametrize("passes_on", [False, True])
-async def test_who_names_the_operators_file_is_not_shown_it(
-    strangers: Callable[..., Stranger], folder: Path, host: str, passes_on: bool
+async def test_an_impostor_does_not_receive_the_operator_token(
+    make_server: Callable[..., UntrustedServer], folder: Path, host: str, passes_on: bool
 ) -> None:
     """10.1: a server on the same port at another address gets no token, even by relaying."""
     async with running(folder) as gateway:
-        stranger = strangers(host, gateway.port)
+        server = make_server(host, gateway.port)
 
-        def passed_on(request: bytes) -> bytes:
+        def relay_to_gateway(request: bytes) -> bytes:
             with socket.create_connection(("127.0.0.1", gateway.port)) as sock:
                 sock.sendall(request.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
                 return b"".join(iter(lambda: sock.recv(65_536), b""))
 
-        def named(request: bytes) -> str:
-            proven = f'operator="{gateway.path}", proof="{"0" * 64}"'
-            return f"{UNAUTHORIZED}WWW-Authenticate: Bearer {proven}\r\n\r\n"
+        def forge_challenge(request: bytes) -> str:
+            challenge_params = f'operator="{gateway.path}", proof="{"0" * 64}"'
+            return f"{UNAUTHORIZED}WWW-Authenticate: Bearer {challenge_params}\r\n\r\n"
 
-        stranger.answer = passed_on if passes_on else named
-        assert await asked(stranger.address) == 401
-        assert len(stranger.heard) == 1
-        assert gateway.token.encode() not in stranger.heard[0]
-        assert await asked(gateway.address) == 200
+        server.answer = relay_to_gateway if passes_on else forge_challenge
+        assert await request_as_operator(server.address) == 401
+        assert len(server.requests) == 1
+        assert gateway.token.encode() not in server.requests[0]
+        assert await request_as_operator(gateway.address) == 200
 
 
-async def test_a_program_that_took_the_port(
-    strangers: Callable[..., Stranger], folder: Path
+async def test_a_server_that_took_over_the_port_receives_no_token(
+    make_server: Callable[..., UntrustedServer], folder: Path
 ) -> None:
     """10.1: the token file left by a crashed gateway is not sent to the port's new owner."""
     async with running(folder) as gateway:
         token = gateway.token
-    stranger = strangers("127.0.0.1", gateway.port)
-    found = f'operator="{gateway.path}", proof="{"0" * 64}"'
-    stranger.answer = lambda _: f"{UNAUTHORIZED}WWW-Authenticate: Bearer {found}\r\n\r\n"
-    assert await asked(gateway.address) == 401
-    assert token.encode() not in b"".join(stranger.heard)
+    server = make_server("127.0.0.1", gateway.port)
+    challenge_params = f'operator="{gateway.path}", proof="{"0" * 64}"'
+    server.answer = lambda _: f"{UNAUTHORIZED}WWW-Authenticate: Bearer {challenge_params}\r\n\r\n"
+    assert await request_as_operator(gateway.address) == 401
+    assert token.encode() not in b"".join(server.requests)
 
 
 @pytest.mark.parametrize("fault", [None, "name", "mode", "link", "folder", "text", "far", "port"])
-def test_which_file_is_read(folder: Path, fault: str | None) -> None:
+def test_only_a_verified_token_file_is_read(folder: Path, fault: str | None) -> None:
     """10.1: the file named in a 401 is read only if it is a gateway's private token file.
 
     The gateway must be local and must prove that it has the token for the address it was reached
@@ -361,12 +361,12 @@ def test_which_file_is_read(folder: Path, fault: str | None) -> None:
     elif fault == "folder":
         path.unlink()
         path.mkdir()
-    reached = Reached("10.0.0.1", "10.0.0.2" if fault == "far" else "10.0.0.1", 9080)
+    reached = ConnectionAddresses("10.0.0.1", "10.0.0.2" if fault == "far" else "10.0.0.1", 9080)
     nonce = "n" * 22
     code = proof(SECRET, nonce, reached.host, 9081 if fault == "port" else 9080)
     challenge = f'Bearer realm="smartgw", operator="{path}", proof="{code}"'
-    assert of_operator(challenge, nonce, reached) == (None if fault else SECRET)
-    assert of_operator(challenge, "m" * 22, reached) is None
+    assert load_operator_token(challenge, nonce, reached) == (None if fault else SECRET)
+    assert load_operator_token(challenge, "m" * 22, reached) is None
 
 
 @pytest.mark.parametrize("nonce", ["", "short", "x" * 65, "a b c d e f g h i j", "ö" * 20])
@@ -375,17 +375,17 @@ def test_a_nonce_is_bounded(nonce: str) -> None:
     assert proof(SECRET, nonce, "127.0.0.1", 9080) is None
 
 
-def test_one_address_has_one_form() -> None:
+def test_addresses_are_normalized_in_the_proof() -> None:
     """10.1: a dual-stack listener sees an IPv4 client as an IPv4-mapped address."""
     forms = {proof(SECRET, "n" * 22, host, 1) for host in ("127.0.0.1", "::ffff:127.0.0.1")}
     assert len(forms) == 1
     assert proof(SECRET, "n" * 22, "fe80::1%eth0", 1) == proof(SECRET, "n" * 22, "fe80::1", 1)
 
 
-def test_a_given_token_is_the_only_one(strangers: Callable[..., Stranger], folder: Path) -> None:
+def test_an_explicit_token_has_no_fallback(make_server: Callable[..., UntrustedServer], folder: Path) -> None:
     """12.4: a user who passes an invalid token gets an error."""
-    stranger = strangers()
+    server = make_server()
     with pytest.raises(CommandError, match="requires a service token"):
-        done(ask(ApiEndpoint(stranger.address, "wrong"), "GET", "/x"))
-    assert len(stranger.heard) == 1
-    assert b"Bearer wrong" in stranger.heard[0]
+        response_body(send_api_request(ApiEndpoint(server.address, "wrong"), "GET", "/x"))
+    assert len(server.requests) == 1
+    assert b"Bearer wrong" in server.requests[0]

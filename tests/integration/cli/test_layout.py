@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.cli.output import WIDTH, beside, clean, duration, folded, packed, redraw, show, table
-from tests.support.nursery import Forked, nursery
+from smartgw.cli.output import WIDTH, with_label, sanitize, duration, wrap_line, pack_lines, redraw, print_lines, table
+from tests.support.nursery import ForkedProcess, nursery
 from tests.support.programs import SMARTGW
 from tests.support.servers import PATIENCE
 
@@ -29,40 +29,40 @@ def test_a_table_fits_and_loses_nothing(rows: list[tuple[str, ...]]) -> None:
 def test_columns_that_do_not_fit_continue_on_the_next_line() -> None:
     """12.4: names and dates are not split and stay aligned with their headings."""
     name = "checkout.eu-central.staging.shop.example.com"
-    ends = "2027-03-26 10:44:16 UTC"
-    renews = "2027-02-24T10:44:16Z"
-    rows = [("NAME", "STATE", "ENDS", "NEXT", "REASON"), (name, "valid", ends, renews, "-")]
+    expiry = "2027-03-26 10:44:16 UTC"
+    renewal = "2027-02-24T10:44:16Z"
+    rows = [("NAME", "STATE", "ENDS", "NEXT", "REASON"), (name, "valid", expiry, renewal, "-")]
     assert list(table(rows)) == [
         f"{'NAME':<44}  STATE  ENDS",
         f"    {'NEXT':<20}  REASON",
-        f"{name}  valid  {ends}",
-        f"    {renews}  -",
+        f"{name}  valid  {expiry}",
+        f"    {renewal}  -",
     ]
 
 
-def test_a_name_longer_than_a_line_stays_whole() -> None:
+def test_a_name_longer_than_a_line_is_not_split() -> None:
     """12.4: this applies to every column."""
     name = "a" * 60 + "." + "b" * 40
     assert " ".join(table([(name, "valid", f"see {name}")])).split() == [name, "valid", "see", name]
 
 
-def test_a_table_for_people() -> None:
+def test_table_wrapping_keeps_values_copyable() -> None:
     """12.4: sentences in the last column move to their own lines, and words are split last."""
     address = "http://gateway-17.internal.example:9000"
-    why = "by an operator; smartgw undrain --host shop-1"
+    reason = "by an operator; smartgw undrain --host shop-1"
     apps = "shop, blog, accounts, orders, search"
-    rows = [("HOST", "ADDRESS", "APPS", "REASON"), ("shop-1", address, apps, why)]
+    rows = [("HOST", "ADDRESS", "APPS", "REASON"), ("shop-1", address, apps, reason)]
     assert list(table([*rows, ("shop-2", address, "shop", "verified")])) == [
         f"HOST    {'ADDRESS':<39}  {'APPS':<17}  REASON",
         f"shop-1  {address}  shop, blog,",
         f"{'':49}accounts, orders,",
         f"{'':49}search",
-        f"    {why}",
+        f"    {reason}",
         f"shop-2  {address}  {'shop':<17}  verified",
     ]
 
 
-def test_a_duration_stays_in_one_piece() -> None:
+def test_a_duration_is_not_split() -> None:
     """12.4: lists are wrapped first, and a number stays with its unit."""
     row = ("host-ed20056512bea264", "unhealthy", "13 m", "127.0.0.1:36589" * 2, "a, b, c", "left")
     assert "  13 m  " in next(iter(table([row])))
@@ -71,24 +71,24 @@ def test_a_duration_stays_in_one_piece() -> None:
 @given(CELLS, st.integers(20, 90))
 def test_long_lines_are_folded(line: str, columns: int) -> None:
     """12.4: a long line continues on indented lines. An overlong word is not split."""
-    first, *rest = folded(f"  {line}", columns)
-    assert all(len(each) <= columns or " " not in each.strip() for each in (first, *rest))
+    first, *rest = wrap_line(f"  {line}", columns)
+    assert all(len(output_line) <= columns or " " not in output_line.strip() for output_line in (first, *rest))
     if all(len(word) + 6 <= columns for word in line.split()):
-        assert all(each.startswith(" " * 6) for each in rest)
+        assert all(output_line.startswith(" " * 6) for output_line in rest)
     assert "".join([first, *rest]).replace(" ", "") == line.replace(" ", "")
 
 
-def test_text_beside_its_heading() -> None:
+def test_text_wraps_beside_its_heading() -> None:
     """12.4: continuation lines align with the start of the text."""
-    assert beside("limit  ", "a " * 60)[1].startswith("       a")
-    assert beside("limit  ", "") == ["limit"]
+    assert with_label("limit  ", "a " * 60)[1].startswith("       a")
+    assert with_label("limit  ", "") == ["limit"]
     facts = [f"fact {number:02}" for number in range(12)]
-    first, second = packed("gateway   ", facts, " · ", 80)
+    first, second = pack_lines("gateway   ", facts, " · ", 80)
     assert first.endswith("fact 06 ·")
     assert second == "          fact 07 · fact 08 · fact 09 · fact 10 · fact 11"
 
 
-def test_what_is_drawn_anew_fits_the_screen(
+def test_watch_output_fits_the_screen(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """17.22: `status --watch` fits the terminal and says how many lines were omitted."""
@@ -103,21 +103,21 @@ def test_what_is_drawn_anew_fits_the_screen(
 
 
 @pytest.mark.parametrize("columns", [24, 30, 40, 61])
-def test_a_narrow_terminal_has_nothing_to_break(
+def test_output_fits_a_narrow_terminal(
     columns: int, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: A terminal breaks a long line at any character, so every line must fit."""
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
-    whole = ("2027-01-31 12:00 UTC", "www.opcorp-store.example", "2027-01-31", "chat-production")
-    show([*table([whole, whole[::-1]]), f"The certificate of {whole[1]} expires {whole[0]}."])
+    unsplit_values = ("2027-01-31 12:00 UTC", "www.opcorp-store.example", "2027-01-31", "chat-production")
+    print_lines([*table([unsplit_values, unsplit_values[::-1]]), f"The certificate of {unsplit_values[1]} expires {unsplit_values[0]}."])
     lines = capfd.readouterr().out.splitlines()
     assert max(map(len, lines)) <= columns
-    assert [sum(line.count(text) for line in lines) for text in whole] == [3, 3, 5, 2]
+    assert [sum(line.count(text) for line in lines) for text in unsplit_values] == [3, 3, 5, 2]
 
 
-def test_nothing_steers_a_terminal() -> None:
+def test_control_characters_are_escaped() -> None:
     """12.4: untrusted values are displayed as plain text."""
-    assert clean("a\x1b[2J\r\nb\u202ec") == "a?[2J??b?c"
+    assert sanitize("a\x1b[2J\r\nb\u202ec") == "a?[2J??b?c"
 
 
 @pytest.mark.parametrize(
@@ -129,15 +129,15 @@ def test_durations(seconds: float, text: str) -> None:
     assert duration(seconds) == text
 
 
-def at_a_terminal(columns: int, *words: str, **variables: str) -> str:
+def run_in_terminal(columns: int, *words: str, **variables: str) -> str:
     """Return the output of a command on a terminal of the given width."""
-    ours, theirs = pty.openpty()
-    termios.tcsetwinsize(theirs, (24, columns))
+    master_fd, slave_fd = pty.openpty()
+    termios.tcsetwinsize(slave_fd, (24, columns))
     environment = {name: text for name, text in os.environ.items() if name != "COLUMNS"}
     environment |= {"TERM": "xterm-256color"} | variables
-    Forked(nursery().start([*SMARTGW, *words], theirs, theirs, env=environment)).wait(PATIENCE)
-    os.set_blocking(ours, False)
-    with os.fdopen(theirs), os.fdopen(ours, "rb", buffering=0) as terminal:
+    ForkedProcess(nursery().start([*SMARTGW, *words], slave_fd, slave_fd, env=environment)).wait(PATIENCE)
+    os.set_blocking(master_fd, False)
+    with os.fdopen(slave_fd), os.fdopen(master_fd, "rb", buffering=0) as terminal:
         return b"".join(iter(lambda: terminal.read(65_536) or b"", b"")).decode()
 
 
@@ -145,7 +145,7 @@ def at_a_terminal(columns: int, *words: str, **variables: str) -> str:
 def test_errors_and_help_at_a_terminal(words: tuple[str, ...]) -> None:
     """12.4: errors are wrapped on a terminal, and NO_COLOR disables colors."""
     for columns in (80, 200):
-        said = at_a_terminal(columns, *words, SMARTGW_ENDPOINT="127.0.0.1:1", NO_COLOR="1")
-        assert "smartgw" in said
-        assert max(map(len, said.splitlines())) <= WIDTH
-        assert "\x1b" not in said
+        output = run_in_terminal(columns, *words, SMARTGW_ENDPOINT="127.0.0.1:1", NO_COLOR="1")
+        assert "smartgw" in output
+        assert max(map(len, output.splitlines())) <= WIDTH
+        assert "\x1b" not in output

@@ -13,8 +13,8 @@ def test_every_line_of_a_message_has_its_time_and_level() -> None:
         "log('info', as_json=False); logging.error('one:\\n%s', 'two')"
     )
     argv = [sys.executable, "-c", program]
-    done = subprocess.run(argv, capture_output=True, text=True, env=os.environ, check=True)
-    first, second = done.stderr.splitlines()
+    result = subprocess.run(argv, capture_output=True, text=True, env=os.environ, check=True)
+    first, second = result.stderr.splitlines()
     assert first.endswith(" ERROR one:")
     assert second == first.replace("one:", "two")
 
@@ -25,16 +25,16 @@ def test_a_terminal_gets_lines_that_fit() -> None:
         "import logging; from smartgw.cli.process import log_to_stderr as log; "
         "log('info', as_json=False); logging.error('word ' * 40)"
     )
-    ours, theirs = pty.openpty()
-    with open(ours, "rb", 0) as terminal, open(theirs, "wb") as errors:
+    master_fd, slave_fd = pty.openpty()
+    with open(master_fd, "rb", 0) as terminal, open(slave_fd, "wb") as errors:
         subprocess.run([sys.executable, "-c", program], stdout=errors, stderr=errors, check=True)
-        shown = b""
-        while shown.count(b"word") < 40:
-            shown += terminal.read(4096)
-    assert max(map(len, shown.splitlines())) <= 80
+        output = b""
+        while output.count(b"word") < 40:
+            output += terminal.read(4096)
+    assert max(map(len, output.splitlines())) <= 80
 
 
-def test_what_is_to_be_copied_stays_as_it_is() -> None:
+def test_a_copyable_snippet_is_logged_verbatim() -> None:
     """17.31: a configuration entry at the end of a message can be copied from the log as is."""
     program = (
         "import logging; from smartgw.cli.process import log_to_stderr as log; "
@@ -42,6 +42,6 @@ def test_what_is_to_be_copied_stays_as_it_is() -> None:
         "logging.warning('%s', 'add:\\n\\n' + entry, extra={'copy': entry})"
     )
     argv = [sys.executable, "-c", program]
-    done = subprocess.run(argv, capture_output=True, text=True, env=os.environ, check=True)
-    assert done.stderr.splitlines()[0].endswith(" WARNING add:")
-    assert "\n[[host]]\nid = 1\n" in done.stderr
+    result = subprocess.run(argv, capture_output=True, text=True, env=os.environ, check=True)
+    assert result.stderr.splitlines()[0].endswith(" WARNING add:")
+    assert "\n[[host]]\nid = 1\n" in result.stderr

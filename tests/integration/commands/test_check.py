@@ -9,7 +9,7 @@ from smartgw.commands import main
 from smartgw_hosts import keyfile
 from tests.support.directory_server import entry, list_text
 
-GOOD = """\
+VALID_CONFIG = """\
 cluster = "eu-1"
 base_domains = ["smart-app.example"]
 host_networks = ["10.0.0.0/8"]
@@ -24,11 +24,11 @@ HOST = f'[[host]]\nid = "shop-1"\nkey = "{KEY}"\ncluster = "eu-1"\napps = ["shop
 def file(tmp_path: Path) -> Path:
     """Return a valid configuration file with one enrolled host."""
     (tmp_path / "hosts.toml").write_text(HOST)
-    (tmp_path / "smartgw.toml").write_text(GOOD)
+    (tmp_path / "smartgw.toml").write_text(VALID_CONFIG)
     return tmp_path / "smartgw.toml"
 
 
-def test_good(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_valid_configuration_prints_a_summary(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: the command exits with code 0 and prints a summary for the operator to review."""
     assert main.main(["check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
@@ -43,7 +43,7 @@ def test_the_summary_has_every_listener_and_service(
     """12.4: HTTPS, peer connections, DNS and Redis are shown too."""
     keyfile.generate(file.parent / "cluster.seed")
     file.write_text(
-        GOOD + '[listen]\nhttps = ["0.0.0.0:443"]\npeers = "0.0.0.0:8443"\n'
+        VALID_CONFIG + '[listen]\nhttps = ["0.0.0.0:443"]\npeers = "0.0.0.0:8443"\n'
         '[identity]\nseed_file = "cluster.seed"\n'
         '[dns]\nlisten = ["127.0.0.1:53"]\n'
         '[redis]\nservers = ["valkey://10.0.0.5:6379"]\n'
@@ -52,28 +52,28 @@ def test_the_summary_has_every_listener_and_service(
     )
     assert main.main(["check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
-    for shown in ("https 0.0.0.0:443", "links 0.0.0.0:8443", "dns 127.0.0.1:53", "10.0.0.5:6379"):
-        assert shown in out
+    for expected in ("https 0.0.0.0:443", "links 0.0.0.0:8443", "dns 127.0.0.1:53", "10.0.0.5:6379"):
+        assert expected in out
     assert "letsencrypt" in out
 
 
-def test_first_use_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_trust_on_first_use_prints_a_warning(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """1.4: trust on first use is insecure, so the warning is prominent."""
-    file.write_text(GOOD.replace('file = "hosts.toml"', 'mode = "first-use"'))
+    file.write_text(VALID_CONFIG.replace('file = "hosts.toml"', 'mode = "first-use"'))
     assert main.main(["check", "--config", str(file)]) == 0
     assert "FIRST USE" in capsys.readouterr().out
 
 
-def test_trust_on_every_address_is_loud(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_wildcard_private_listener_prints_a_warning(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """13.2: every client of `listen.private` is trusted, so it belongs on a private network."""
-    file.write_text(GOOD + '[listen]\nprivate = ["0.0.0.0:8082"]\n')
+    file.write_text(VALID_CONFIG + '[listen]\nprivate = ["0.0.0.0:8082"]\n')
     assert main.main(["check", "--config", str(file)]) == 0
     assert "any client of 0.0.0.0:8082 is trusted" in capsys.readouterr().out
 
 
-def test_bad(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_configuration_lists_every_error(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """11.5: each error has a file, line, key, message and fix. The exit code is 1."""
-    file.write_text(GOOD + "[timeouts]\nrequest_headers = 0\n[limits]\nhaeders = 1\n")
+    file.write_text(VALID_CONFIG + "[timeouts]\nrequest_headers = 0\n[limits]\nhaeders = 1\n")
     assert main.main(["check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
     assert captured.out.splitlines() == [
@@ -104,7 +104,7 @@ def test_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     good = json.loads(capsys.readouterr().out)
     assert (good["ok"], good["problems"]) == (True, [])
     assert good["settings"]["host_networks"] == ["10.0.0.0/8"]
-    file.write_text(GOOD.replace("eu-1", "eu.1"))
+    file.write_text(VALID_CONFIG.replace("eu-1", "eu.1"))
     assert main.main(["check", "--json", "--config", str(file)]) == 1
     bad = json.loads(capsys.readouterr().out)
     [problem] = bad["problems"]
@@ -113,18 +113,18 @@ def test_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_serve_refuses_what_check_refuses(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """11.5: an invalid configuration is rejected at startup."""
-    file.write_text(GOOD.replace("eu-1", "eu.1"))
+    file.write_text(VALID_CONFIG.replace("eu-1", "eu.1"))
     assert main.main(["serve", "--config", str(file)]) == 1
     assert f"{file}:1: cluster: 'eu.1' is not a valid ID" in capsys.readouterr().err
 
 
-def test_the_list_of_clusters(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_cluster_list_is_validated(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """4.3, 11.5, 11.2: a missing file is not an error, because the gateway can serve without it."""
     folder = file.parent
     key = keyfile.generate(folder / "cluster.seed").public_key
-    more = '[identity]\nseed_file = "cluster.seed"\n[peers]\nfile = "clusters.json"\n'
-    file.write_text(GOOD + more)
-    lists = folder / "clusters.json"
+    extra_config = '[identity]\nseed_file = "cluster.seed"\n[peers]\nfile = "clusters.json"\n'
+    file.write_text(VALID_CONFIG + extra_config)
+    cluster_file = folder / "clusters.json"
 
     def check() -> tuple[int, str]:
         code = main.main(["check", "--config", str(file)])
@@ -133,39 +133,39 @@ def test_the_list_of_clusters(file: Path, capsys: pytest.CaptureFixture[str]) ->
     code, out = check()
     assert code == 0
     assert "No such file or directory; running standalone until the file exists" in out
-    lists.write_bytes(list_text(entry("eu-1", 1, keys=[key.text]), "us-1"))
+    cluster_file.write_bytes(list_text(entry("eu-1", 1, keys=[key.text]), "us-1"))
     code, out = check()
     assert code == 0
-    assert f"{lists}: eu-1, us-1; epoch " in out
+    assert f"{cluster_file}: eu-1, us-1; epoch " in out
     assert "WARNING" not in out
-    lists.write_bytes(list_text("eu-1", "us-1"))
+    cluster_file.write_bytes(list_text("eu-1", "us-1"))
     code, out = check()
     assert code == 0
     assert f"it does not list our key, {key.text}" in out
-    lists.write_bytes(list_text("eu-1", "eu-1"))
+    cluster_file.write_bytes(list_text("eu-1", "eu-1"))
     code, out = check()
     assert code == 1
-    assert out.startswith(f"{lists}: the id eu-1 appears twice")
+    assert out.startswith(f"{cluster_file}: the id eu-1 appears twice")
 
 
 def test_validators_are_named(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """4.3: the summary names the source of the cluster list without querying it."""
     keyfile.generate(file.parent / "cluster.seed")
-    more = '[peers]\nvalidators = ["https://a.example"]\n[identity]\nseed_file = "cluster.seed"\n'
-    file.write_text(GOOD + more)
+    extra_config = '[peers]\nvalidators = ["https://a.example"]\n[identity]\nseed_file = "cluster.seed"\n'
+    file.write_text(VALID_CONFIG + extra_config)
     assert main.main(["check", "--config", str(file)]) == 0
     assert "clusters   from https://a.example" in capsys.readouterr().out
 
 
-def test_plugins_are_tried(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plugins_get_a_test_run(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """15.14: each Python plugin runs once, and a failure is reported as an error."""
     folder = file.parent / "plugins"
     folder.mkdir()
-    file.write_text(GOOD + f'[plugins]\ndir = "{folder}"\n')
+    file.write_text(VALID_CONFIG + f'[plugins]\ndir = "{folder}"\n')
     (folder / "a.py").write_text("def before_request(request): return request.settings['x']")
     assert main.main(["check", "--config", str(file)]) == 0
-    told = "a.py: before_request; test run without settings: KeyError: 'x'"
-    assert told in capsys.readouterr().out
+    expected = "a.py: before_request; test run without settings: KeyError: 'x'"
+    assert expected in capsys.readouterr().out
     (folder / "b.py").write_text("def befor_request(request): pass")
     assert main.main(["check", "--config", str(file)]) == 1
     assert "define before_request, response or error" in capsys.readouterr().out

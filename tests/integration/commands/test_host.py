@@ -11,7 +11,7 @@ import pytest
 
 from smartgw.commands import main
 from smartgw_hosts import keyfile
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.bus.client import NatsClient
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import Challenge, Proof
 from smartgw_hosts.protocol.messages import Message, MessageKind, decode, subscription
@@ -28,28 +28,28 @@ def connect(port: int) -> Downstream:
     return Downstream(("127.0.0.1", port))
 
 
-async def heard(bus: Bus, got: list[Message], kind: MessageKind) -> Message:
+async def wait_for_message(bus: NatsClient, messages: list[Message], kind: MessageKind) -> Message:
     async with asyncio.timeout(PATIENCE):
         while True:
-            for message in got:
+            for message in messages:
                 if message.kind is kind:
                     return message
             await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("raw", [False, True])
-async def test_a_host_from_start_to_end(tmp_path: Path, raw: bool) -> None:
+async def test_host_lifecycle(tmp_path: Path, raw: bool) -> None:
     """12.4: the host announces itself, signs challenges, relays, and leaves on SIGTERM."""
     key = tmp_path / "h.seed"
     public = keyfile.generate(key).public_key
     app = Upstream(serve)
     port = free_port()
-    got: list[Message] = []
+    messages: list[Message] = []
     async with Nats() as nats:
-        bus = Bus([nats.url], name="ear")
+        bus = NatsClient([nats.url], name="ear")
         bus.subscribe(
             subscription("c1"),
-            lambda subject, payload: got.append(
+            lambda subject, payload: messages.append(
                 decode(subject, payload, cluster="c1").check(public)
             ),
         )
@@ -68,26 +68,26 @@ async def test_a_host_from_start_to_end(tmp_path: Path, raw: bool) -> None:
             "SMARTGW_HOST_RAW": "1" if raw else "no",
         }
         with host(*argv, **variables) as process:
-            announced = (await heard(bus, got, MessageKind.ANNOUNCE)).description
+            announced = (await wait_for_message(bus, messages, MessageKind.ANNOUNCE)).description
             assert announced is not None
             assert (announced.address, announced.apps) == (address, ("shop", "bü"))
             assert announced.weight == 7
 
-            def use() -> None:
-                asked = Challenge(
+            def send_requests() -> None:
+                host_challenge = Challenge(
                     os.urandom(32), "g1", "c1", "h1", address, public, time.time_ns() // 1_000_000
                 )
                 with connect(port) as client:
-                    client.send(challenge.request(asked))
-                    answer = client.answer("POST")
-                    verdict = challenge.judge(asked, answer.status, answer.body)
+                    client.send(challenge.request(host_challenge))
+                    answer = client.read_response("POST")
+                    verdict = challenge.verify_response(host_challenge, answer.status, answer.body)
                     assert verdict.reason is Proof.OK
                     client.send(b"GET //a%2Fb HTTP/1.1\r\nHost: shop\r\n\r\n")
-                    assert json.loads(client.answer().body)["raw_target"] == "//a%2Fb"
+                    assert json.loads(client.read_response().body)["raw_target"] == "//a%2Fb"
 
-            await asyncio.to_thread(use)
+            await asyncio.to_thread(send_requests)
             process.send_signal(signal.SIGTERM)
-            await heard(bus, got, MessageKind.LEAVE)
+            await wait_for_message(bus, messages, MessageKind.LEAVE)
             _, log = await asyncio.to_thread(process.communicate, None, 10)
             assert process.returncode == 0
             lines = [json.loads(line)["message"] for line in log.splitlines()]
@@ -97,7 +97,7 @@ async def test_a_host_from_start_to_end(tmp_path: Path, raw: bool) -> None:
     assert (tmp_path / "h.seed.boot").exists()
 
 
-def test_without_a_bus_it_still_serves(tmp_path: Path) -> None:
+def test_the_host_serves_without_nats(tmp_path: Path) -> None:
     """1.7: a NATS outage affects neither the app nor the shutdown."""
     key = tmp_path / "h.seed"
     keyfile.generate(key)
@@ -108,13 +108,13 @@ def test_without_a_bus_it_still_serves(tmp_path: Path) -> None:
     with host(*argv) as process:
         with connect(port) as client:
             client.send(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
         process.send_signal(signal.SIGINT)
         assert process.wait(PATIENCE) == 0
     app.close()
 
 
-RIGHT = {
+VALID_OPTIONS = {
     "--app": "shop",
     "--to": "http://127.0.0.1:3000",
     "--announce": "http://10.0.0.5:9000",
@@ -148,41 +148,41 @@ RIGHT = {
         ({"--listen": "127.0.0.1:3000"}, "same address"),
     ],
 )
-def test_wrong_usage(
+def test_invalid_options_are_usage_errors(
     change: dict[str, str | None], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: the error names the option and its valid form. The exit code is 2."""
-    options = {**RIGHT, **change}
+    options = {**VALID_OPTIONS, **change}
     argv = [word for name, value in options.items() if value is not None for word in (name, value)]
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exc_info:
         main.main(["host", *argv])
-    assert ended.value.code == 2
-    told = capsys.readouterr().err
-    assert said in told
-    assert "hush" not in told
+    assert exc_info.value.code == 2
+    stderr = capsys.readouterr().err
+    assert said in stderr
+    assert "hush" not in stderr
 
 
-def test_wrong_variable(
+def test_an_invalid_variable_is_a_usage_error(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.4: the error names the environment variable."""
     monkeypatch.setenv("SMARTGW_HOST_APP", "shop,,blog")
-    argv = [word for name, value in RIGHT.items() if name != "--app" for word in (name, value)]
-    with pytest.raises(SystemExit) as ended:
+    argv = [word for name, value in VALID_OPTIONS.items() if name != "--app" for word in (name, value)]
+    with pytest.raises(SystemExit) as exc_info:
         main.main(["host", *argv])
-    assert ended.value.code == 2
+    assert exc_info.value.code == 2
     assert "SMARTGW_HOST_APP: app id" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("wrong", ["missing", "open", "not a key", "port", "nkey", "ca"])
-def test_what_cannot_be_done_is_one_line(
+def test_a_startup_failure_prints_one_line(
     wrong: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: a startup failure exits with code 1."""
     key = tmp_path / "h.seed"
     other = tmp_path / "other"
     other.write_text("nothing of use")
-    options = {**RIGHT, "--key": str(key), "--listen": "127.0.0.1:9"}
+    options = {**VALID_OPTIONS, "--key": str(key), "--listen": "127.0.0.1:9"}
     if wrong != "missing":
         keyfile.generate(key)
     if wrong == "open":

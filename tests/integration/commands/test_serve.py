@@ -48,7 +48,7 @@ def lines_until(process: subprocess.Popen[str], word: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_in_order(file: Path, number: signal.Signals) -> None:
+def test_a_signal_triggers_a_graceful_shutdown(file: Path, number: signal.Signals) -> None:
     """11.1: SIGTERM and Ctrl-C exit with code 0. 1.4: trust on first use logs a warning."""
     with serve(file, "--json") as process:
         try:
@@ -62,7 +62,7 @@ def test_a_signal_ends_it_in_order(file: Path, number: signal.Signals) -> None:
             process.kill()
 
 
-def test_a_port_in_use_is_one_line(file: Path) -> None:
+def test_a_port_in_use_prints_one_line(file: Path) -> None:
     """12.4: the error is a single line, and the exit code is 1."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -72,9 +72,9 @@ def test_a_port_in_use_is_one_line(file: Path) -> None:
         begin = text.index('http = ["') + len('http = ["')
         file.write_text(text[:begin] + address + text[text.index('"', begin) :])
         process = serve(file)
-        _, said = process.communicate(timeout=PATIENCE)
+        _, stderr = process.communicate(timeout=PATIENCE)
     assert process.returncode == 1
-    assert "Traceback" not in said
-    last = said.splitlines()[-1]
+    assert "Traceback" not in stderr
+    last = stderr.splitlines()[-1]
     assert last.startswith("smartgw serve: cannot start: ")
     assert address in last

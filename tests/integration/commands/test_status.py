@@ -16,13 +16,13 @@ from smartgw.cli import installation
 from smartgw.commands import main, status
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
-from smartgw.control.health.history import judge
+from smartgw.control.health.history import root_causes
 from tests.support.api.fakes import FakeGateway, FakeHost
 from tests.support.api.server import serving
-from tests.support.problems.samples import BUS, STATE
+from tests.support.problems.samples import NATS_FINDING, STATE
 from tests.support.reported_errors import GATEWAY
 
-SHOWN: Mapping[str, Any] = {
+STATUS_SECTIONS: Mapping[str, Any] = {
     "gateway": {
         "id": "g1",
         "cluster": "east",
@@ -46,10 +46,10 @@ def gateway() -> FakeGateway:
             FakeHost("h2", state="unhealthy", reason="verification: \x1b[31mtimeout", detail="2 s"),
             *(FakeHost(f"n{n:04d}") for n in range(1500)),
         ],
-        shown=SHOWN,
+        shown=STATUS_SECTIONS,
     )
     for ago in (125, 124):
-        fake.monitor.history.follow(judge([BUS, STATE], GATEWAY), time.time() - ago)
+        fake.monitor.history.update(root_causes([NATS_FINDING, STATE], GATEWAY), time.time() - ago)
     return fake
 
 
@@ -69,15 +69,15 @@ def parse(*words: str) -> argparse.Namespace:
     return main._parser("status").parse_args(["status", *words])
 
 
-async def test_the_table_shows_what_an_operator_looks_for(
+async def test_the_table_shows_problems_clusters_and_details(
     endpoint: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """17.22: problems come first, then the clusters, then the requested sections.
 
     Rows that need attention are listed first, with a reason.
     """
-    more = ("--gateways", "--hosts", "--apps")
-    code = await asyncio.to_thread(status.run, parse("--endpoint", endpoint, *more))
+    flags = ("--gateways", "--hosts", "--apps")
+    code = await asyncio.to_thread(status.run, parse("--endpoint", endpoint, *flags))
     lines = capsys.readouterr().out.splitlines()
     assert code == 0
     # 17.22: problems come first, each with its cause, duration, effect and next step.
@@ -137,14 +137,14 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize(
     ("silent", "begins"), [(0, "Nothing is wrong."), (1, "Some gateways are not")]
 )
-def test_a_silent_gateway_is_no_good_news(silent: int, begins: str) -> None:
+def test_an_unresponsive_gateway_is_not_reported_as_healthy(silent: int, begins: str) -> None:
     """17.22: the other gateways take a few seconds to notice that it is down."""
     lines = status._lines([{"problems": []}], installation.merge([]), silent, parse())
     assert next(lines).startswith(begins)
 
 
 @pytest.mark.parametrize("endpoint_text", ["127.0.0.1:1", "not:a:port", "[::1", "a b:1"])
-def test_nobody_there_fails_with_a_remedy(
+def test_an_unreachable_gateway_fails_with_a_hint(
     endpoint_text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: the command exits with code 1 and suggests a fix."""
@@ -177,8 +177,8 @@ def test_the_clusters_are_shown(peers: dict[str, Any], line: str | None) -> None
     states = peers.pop("states")
     clusters = [{"id": f"c{n}", "state": state} for n, state in enumerate(states)]
     section = {"epoch": "ac4a", "affinity": True, "failover": True, "clusters": clusters} | peers
-    shown = [text for text in status.head({"peers": section}) if text.startswith("clusters")]
-    assert shown == ([] if line is None else [line])
+    matching_lines = [text for text in status.gateway_details({"peers": section}) if text.startswith("clusters")]
+    assert matching_lines == ([] if line is None else [line])
 
 
 @pytest.mark.parametrize(
@@ -200,8 +200,8 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
     """11.2: status shows how stale the shared state may be."""
     facts = {"records": 1, "revision": 7, "digest": "0123456789abcdef" * 2}
     section = None if shared is None else facts | shared
-    shown = [text for text in status.head({"shared_state": section}) if text.startswith("state")]
-    assert shown == ([] if line is None else [line])
+    matching_lines = [text for text in status.gateway_details({"shared_state": section}) if text.startswith("state")]
+    assert matching_lines == ([] if line is None else [line])
 
 
 @pytest.mark.parametrize(
@@ -226,7 +226,7 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
 def test_zones_are_shown(dns: dict[str, Any], line: str | None) -> None:
     """8.4, 11.3: status shows the number of zones, the listen addresses and any problems."""
     facts = {"zones": 0, "records": 0, "listen": [], "known": True, "queries": 0, "limited": 0}
-    shown = list(status.head({"dns": {**facts, "errors": {}, **dns}}))
+    matching_lines = list(status.gateway_details({"dns": {**facts, "errors": {}, **dns}}))
     # Long output continues on the next line.
-    found = " ".join(text.removeprefix("dns").strip() for text in shown[1:])
-    assert found == (line or "")
+    dns_text = " ".join(text.removeprefix("dns").strip() for text in matching_lines[1:])
+    assert dns_text == (line or "")

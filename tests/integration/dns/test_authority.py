@@ -9,7 +9,7 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw_dns.authority import OURS, Authority
+from smartgw_dns.authority import LOCAL_SERVER_NAME, NameServerClient
 from smartgw_dns.zones.catalog import Catalog
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.zones import zone
@@ -69,7 +69,7 @@ class Net:
             ("ns2.example.com", "A"): ["127.0.0.3"],
         }
         self.catalog = Catalog()
-        self.authority = Authority(
+        self.authority = NameServerClient(
             lambda: self.catalog,
             [self.resolver.address],
             lambda ip: None if ip.startswith("127.") else "not here",
@@ -88,13 +88,13 @@ async def net() -> AsyncIterator[Net]:
 async def test_each_name_server_is_asked_and_the_resolver_is_not(net: Net) -> None:
     """7.6: a resolver that is queried too early would cache the negative answer."""
     net.one.records[NAME, "TXT"] = ['"smartgw-" "verify=abc"']
-    told = await net.authority.ask(NAME, "TXT", "example.com")
+    told = await net.authority.query(NAME, "TXT", "example.com")
     assert told.zone == "example.com"
     assert {name: said.texts for name, said in told.servers.items()} == {
         "ns1.example.com": (b"smartgw-verify=abc",),
         "ns2.example.com": (),
     }
-    assert all(said.answers for said in told.servers.values())
+    assert all(said.is_definitive for said in told.servers.values())
     assert not [asked for asked in net.resolver.asked if asked.startswith(NAME)]
 
 
@@ -105,7 +105,7 @@ async def test_a_delegation_is_followed(net: Net) -> None:
     try:
         net.resolver.records["ns.shop.example.com", "A"] = ["127.0.0.4"]
         third.records[NAME, "TXT"] = ['"there"']
-        told = await net.authority.ask(NAME, "TXT", "example.com")
+        told = await net.authority.query(NAME, "TXT", "example.com")
     finally:
         third.close()
     assert (told.zone, list(told.servers)) == ("shop.example.com", ["ns.shop.example.com"])
@@ -115,7 +115,7 @@ async def test_a_delegation_is_followed(net: Net) -> None:
 async def test_a_server_inside_is_not_asked(net: Net) -> None:
     """7.2: a tenant's DNS records cannot direct queries to internal machines."""
     net.resolver.records["ns2.example.com", "A"] = ["10.0.0.5"]
-    told = await net.authority.ask(NAME, "TXT", "example.com")
+    told = await net.authority.query(NAME, "TXT", "example.com")
     assert list(told.servers) == ["ns1.example.com"]
 
 
@@ -127,14 +127,14 @@ async def test_wrong_signatures_are_told_from_silence(net: Net) -> None:
     net.resolver.rcode = dns.rcode.SERVFAIL
     said = await net.authority.resolve(NAME, "TXT")
     assert (said.rcode, said.without_checks) == ("SERVFAIL", "NOERROR")
-    told = await net.authority.ask(NAME, "TXT", "example.com")
-    assert [said.answers for said in told.servers.values()] == [True, True]
+    told = await net.authority.query(NAME, "TXT", "example.com")
+    assert [said.is_definitive for said in told.servers.values()] == [True, True]
 
 
 async def test_a_zone_of_ours_is_answered_without_the_wire(net: Net) -> None:
     """8.4: zones that this gateway serves need no external query."""
     net.catalog = Catalog.of([zone(f'{NAME}. 60 TXT "ours"', "example.com.")])
-    told = await net.authority.ask(NAME, "TXT", "example.com")
-    assert told.servers[OURS].texts == (b"ours",)
+    told = await net.authority.query(NAME, "TXT", "example.com")
+    assert told.servers[LOCAL_SERVER_NAME].texts == (b"ours",)
     assert (await net.authority.resolve(NAME, "TXT")).texts == (b"ours",)
     assert net.resolver.asked == net.one.asked == []

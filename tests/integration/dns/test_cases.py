@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cases.dns import Core, Packets, ferret_cases, main, run
+from tests.support.cases.dns import LookupBackend, PacketBackend, ferret_cases, main, run
 from tests.support.paths import DATA_DIR
 
 DATA = DATA_DIR / "dns"
@@ -12,7 +12,7 @@ DATA = DATA_DIR / "dns"
 
 def test_every_case_of_the_ferret_dataset() -> None:
     """8.3: every section of an encoded answer matches the reference servers."""
-    assert run(ferret_cases(DATA / "ferret.jsonl"), Packets(Core())) == (2_000, 0)
+    assert run(ferret_cases(DATA / "ferret.jsonl"), PacketBackend(LookupBackend())) == (2_000, 0)
 
 
 def test_every_question_to_the_zone_of_corners(capsys: pytest.CaptureFixture[str]) -> None:

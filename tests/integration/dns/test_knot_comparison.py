@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.dns.knot_comparison import MEANT, commands, heard, main
+from tests.support.dns.knot_comparison import EXPECTED_DIFFERENCES, commands, parse_tool_output, main
 from tests.support.dns.servers import system
 from tests.support.paths import REPO
 from tests.support.servers import find_binary
@@ -33,13 +33,13 @@ def test_all_options_are_among_the_commands() -> None:
 
 def test_what_the_tools_print_is_read_alike() -> None:
     """8.4: both tools' output for the same answer parses to the same result."""
-    (by_dig,) = heard(
+    (by_dig,) = parse_tool_output(
         ";; ->>HEADER<<- opcode: QUERY, status: NOERROR, id: 17\n"
         ";; flags: qr aa; QUERY: 1, ANSWER: 1, AUTHORITY: 0, ADDITIONAL: 0\n\n"
         ";; QUESTION SECTION:\n;z.\t\t\tIN\tA\n\n;; ANSWER SECTION:\nz.\t300\tIN\tA\t192.0.2.1\n\n"
         ";; Query time: 0 msec\n"
     )
-    (by_kdig,) = heard(
+    (by_kdig,) = parse_tool_output(
         ";; ->>HEADER<<- opcode: QUERY; status: NOERROR; id: 4\n"
         ";; Flags: qr aa; QUERY: 1; ANSWER: 1; AUTHORITY: 0; ADDITIONAL: 0\n\n"
         ";; QUESTION SECTION:\n;; z.  \t\tIN\tA\n\n;; ANSWER SECTION:\nz.  300 IN A  192.0.2.1\n\n"
@@ -52,5 +52,5 @@ def test_what_the_tools_print_is_read_alike() -> None:
 def test_what_is_meant_to_differ_is_told() -> None:
     """8.4: the docs list every allowed difference with its reason."""
     text = PAGE.read_text()
-    for meant in MEANT:
-        assert f"| {meant.what} |" in text
+    for meant in EXPECTED_DIFFERENCES:
+        assert f"| {meant.label} |" in text

@@ -107,7 +107,7 @@ async def test_messages_that_take_long_are_answered_when_there_is_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """8.4: no pipelined message is lost, even if it needs the slow dnspython parser."""
-    monkeypatch.setattr(server, "_LATER_SECONDS", 0.01)
+    monkeypatch.setattr(server, "_RETRY_DELAY", 0.01)
     options: list[dns.edns.Option] = [dns.edns.GenericOption(dns.edns.NSID, b"")]
     async with serving() as made, connected(made) as (reader, writer):
         there_is = iter([True, False, False, *[True] * 9, False])
@@ -118,7 +118,7 @@ async def test_messages_that_take_long_are_answered_when_there_is_time(
         writer.write_eof()
         assert [(await answer(reader)).id for _ in range(40)] == list(range(40))
         assert await ended(reader)
-        assert (made.responder.odd, made.counts.queries_tcp) == (40, 40)
+        assert (made.responder.slow_packets, made.counts.queries_tcp) == (40, 40)
 
 
 async def test_a_message_may_come_in_any_two_parts() -> None:
@@ -190,13 +190,13 @@ async def test_a_silent_connection_is_ended(
             await asyncio.wait([closed], timeout=0.02)
         assert await closed
         assert made.connections == {}
-        assert not made.of_network
+        assert not made.per_network
 
 
 async def test_one_network_has_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.4: a network that reaches its connection limit does not affect other networks."""
-    monkeypatch.setattr(server, "_CONNECTIONS_OF_NETWORK", 3)
-    monkeypatch.setattr(server, "_LEAST_IDLE_SECONDS", 60.0)
+    monkeypatch.setattr(server, "_MAX_CONNECTIONS_PER_NETWORK", 3)
+    monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", 60.0)
     async with serving() as made, contextlib.AsyncExitStack() as stack:
         for number in range(3):
             await stack.enter_async_context(connected(made, f"127.0.0.{number + 1}"))
@@ -220,7 +220,7 @@ async def test_where_there_is_no_room_the_longest_silent_gives_way(
     monkeypatch: pytest.MonkeyPatch, patience: float
 ) -> None:
     """8.4: idle connections cannot lock others out, but each gets a one-second grace period."""
-    monkeypatch.setattr(server, "_LEAST_IDLE_SECONDS", patience)
+    monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", patience)
     async with (
         serving(connections=2) as made,
         connected(made) as (first, asking),
@@ -246,7 +246,7 @@ async def test_connections_that_say_nothing_do_not_stop_udp(
 ) -> None:
     """8.4: at the connection limit, UDP and active connections keep working."""
     # On a slow machine, the first connections would become old enough to be evicted.
-    monkeypatch.setattr("smartgw_dns.server._LEAST_IDLE_SECONDS", 2 * PATIENCE)
+    monkeypatch.setattr("smartgw_dns.server._MIN_IDLE_SECONDS", 2 * PATIENCE)
     async with (
         serving(connections=200, idle=2 * PATIENCE) as made,
         contextlib.AsyncExitStack() as stack,

@@ -122,17 +122,17 @@ def test_a_proof_is_made_once_for_each_gap(monkeypatch: pytest.MonkeyPatch) -> N
     responder = responder_of(first)
 
     def made(rdtype: str, length: int) -> int:
-        before = responder.odd
+        before = responder.slow_packets
         for letter in "aceiacei":
             query = dns.message.make_query(f"{letter * length}.z.", rdtype, want_dnssec=True)
             responder.udp(query.to_wire(), "::1")
-        return responder.odd - before - 1  # one is for the rest of the answer
+        return responder.slow_packets - before - 1  # one is for the rest of the answer
 
     assert (made("A", 2), made("MX", 3)) == (4, 0)
     responder.catalog = responder.catalog.changed([Zone.unknown(wire("other."))])
     assert made("A", 2) == 0
     responder.catalog = responder.catalog.changed([signed(zone(GAPS), first)])
-    monkeypatch.setattr(proofs, "_MOST_BYTES", 300)
+    monkeypatch.setattr(proofs, "_MAX_CACHE_BYTES", 300)
     assert made("A", 2) == 8
 
 
@@ -166,4 +166,4 @@ def test_what_would_not_validate_is_not_signed(line: str, rule: str) -> None:
     for before in (None, signed(zone(""))):
         with pytest.raises(EditRefused) as refused:
             signed(zone(f"{line}\n"), before)
-        assert refused.value.why.value == rule
+        assert refused.value.rule.value == rule

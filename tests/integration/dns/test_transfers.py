@@ -24,12 +24,12 @@ from smartgw_dns.dnssec.signing import WEEK
 from smartgw_dns.respond import Responder, Transfer
 from smartgw_dns.server import Server, bind
 from smartgw_dns.transfers import contents, notifier
-from smartgw_dns.transfers.primary import AT_ONCE, Primary, Secondary, TsigExchange
+from smartgw_dns.transfers.primary import MAX_CONCURRENT_TRANSFERS, Primary, Secondary, TsigExchange
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, EditRefused, edit
 from smartgw_dns.zones.records import read_rrset
 from smartgw_dns.zones.zone import Zone
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.dns.signed_zones import SIGNING, signed
 from tests.support.dns.zones import ORIGIN, changed, changes, wire, zone
 from tests.support.state_stores import until
@@ -54,7 +54,7 @@ class Rig:
     def put(self, version: Zone) -> None:
         self.zone = version
         self.responder.catalog = self.responder.catalog.changed([version])
-        self.primary.follow(ORIGIN)
+        self.primary.record_version(ORIGIN)
 
     def write(self) -> None:
         self.put(edit(self.zone, [read_rrset("n99.z.", "TXT", 60, [str(self.zone.serial)])]))
@@ -202,7 +202,7 @@ def test_a_difference_makes_the_next_signed_version(steps: list[Change], cut: in
     at = rest.index(soa, 1)
     deleted, added, had, wanted = (
         {record.lower() for record in itertools.chain(*some)}
-        for some in ([rest[:at]], [rest[at:]], contents.whole(old), contents.whole(signed(plain)))
+        for some in ([rest[:at]], [rest[at:]], contents.full_transfer(old), contents.full_transfer(signed(plain)))
     )
     assert deleted <= had
     assert had - deleted | added == wanted
@@ -227,7 +227,7 @@ def test_a_catalog_lists_only_the_zones_of_its_key() -> None:
 async def test_transfers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.7: transfers are limited in duration and in number per key."""
     rig, copy = Rig(LARGE), dns.zone.Zone("z.")
-    running = [rig.begin(request()) for _ in range(AT_ONCE)]
+    running = [rig.begin(request()) for _ in range(MAX_CONCURRENT_TRANSFERS)]
     assert rig.first(request()).rcode() == dns.rcode.SERVFAIL
     running.pop()
     async with rig.serving() as port:
@@ -245,7 +245,7 @@ async def test_notify_goes_on_until_the_server_has_the_zone(
     """8.8: retries back off, and a standby gateway does not notify an up-to-date secondary."""
     for name, seconds in (("FIRST_PAUSE", 0.01), ("STANDBY", 0.01), ("LONGEST_PAUSE", 0.06)):
         monkeypatch.setattr(notifier, name, seconds)
-    monkeypatch.setattr(notifier, "_ANSWER_SECONDS", 50)
+    monkeypatch.setattr(notifier, "_RESPONSE_TIMEOUT", 50)
     ours, theirs = Rig(zone("")), Rig(zone(""))
     async with theirs.serving() as port:
         telling = notifier.Notifier(
@@ -262,4 +262,4 @@ async def test_notify_goes_on_until_the_server_has_the_zone(
         assert telling.lag > 0.1
         theirs.write()
         await until(lambda: not telling.behind)
-        await end(task)
+        await cancel_and_wait(task)

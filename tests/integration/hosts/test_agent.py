@@ -11,15 +11,15 @@ import pytest
 from smartgw_hosts import agent as agent_module
 from smartgw_hosts import boot
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.bus.client import NatsClient
 from smartgw_hosts.protocol.messages import (
-    BusMessageRefused,
+    HostMessageRefused,
     Message,
     MessageKind,
     decode,
     subscription,
 )
-from tests.support.hosts.agents import ADDRESS, make
+from tests.support.hosts.agents import ADDRESS, make_agent
 from tests.support.hosts.bus_messages import identity_of
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.state_stores import until
@@ -45,7 +45,7 @@ class Ear:
 @asynccontextmanager
 async def listening(url: str) -> AsyncIterator[Ear]:
     ear = Ear()
-    bus = Bus([url], name="ear", backoff=(0.05, 0.1))
+    bus = NatsClient([url], name="ear", backoff=(0.05, 0.1))
     bus.subscribe(subscription("c1"), ear.hear)
     await bus.start()
     async with asyncio.timeout(PATIENCE):
@@ -60,9 +60,9 @@ async def test_announces_beats_and_leaves() -> None:
     """1.1-1.3: heartbeats carry the full description, and boot and sequence numbers increase."""
     async with Nats() as nats, listening(nats.url) as ear:
         before = time.time_ns() // 1_000_000
-        async with make(nats.url, heartbeat=0.05) as agent:
+        async with make_agent(nats.url, heartbeat=0.05) as agent:
             await ear.until(4)
-            assert agent.bus_connected
+            assert agent.nats_connected
         await until(lambda: MessageKind.LEAVE in ear.kinds())
     kinds = ear.kinds()
     assert kinds[0] is MessageKind.ANNOUNCE
@@ -83,7 +83,7 @@ async def test_announces_beats_and_leaves() -> None:
 
 async def test_update_announces_at_once() -> None:
     """2.2: a new address is announced immediately, and the old one stays valid for a while."""
-    async with Nats() as nats, listening(nats.url) as ear, make(nats.url) as agent:
+    async with Nats() as nats, listening(nats.url) as ear, make_agent(nats.url) as agent:
         await ear.until(1)
         agent.update(address="http://10.0.0.6:9000/", apps=["shop"])
         await ear.until(2)
@@ -94,7 +94,7 @@ async def test_update_announces_at_once() -> None:
         assert agent.addresses() == ("http://10.0.0.6:9000", ADDRESS)
         with pytest.raises(ValueError, match="app id"):
             agent.update(apps=["a\n"])
-        with pytest.raises(BusMessageRefused):
+        with pytest.raises(HostMessageRefused):
             agent.update(apps=[f"a{n}" for n in range(1001)])
         assert agent.description.apps == ("shop",)
         await asyncio.sleep(0.1)
@@ -104,7 +104,7 @@ async def test_update_announces_at_once() -> None:
 async def test_says_at_once_whether_the_app_is_there() -> None:
     """3.7: a host announces when its app stops and resumes accepting connections."""
     async with Nats() as nats, listening(nats.url) as ear:
-        agent = make(nats.url)
+        agent = make_agent(nats.url)
         agent.update(ready=False)
         async with agent:
             await ear.until(1)
@@ -118,8 +118,8 @@ async def test_says_at_once_whether_the_app_is_there() -> None:
 
 async def test_old_address_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """2.1: after a move, the host signs challenges only for its current address."""
-    monkeypatch.setattr(agent_module, "OLD_ADDRESS", 0.05)
-    agent = make("nats://127.0.0.1:1")
+    monkeypatch.setattr(agent_module, "OLD_ADDRESS_SECONDS", 0.05)
+    agent = make_agent("nats://127.0.0.1:1")
     agent.update(address="http://10.0.0.6:9000")
     assert ADDRESS in agent.addresses()
     await asyncio.sleep(0.06)
@@ -129,18 +129,18 @@ async def test_old_address_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_bus_away_hurts_nobody() -> None:
     """1.7: without NATS, the agent starts, queues no messages and stops cleanly."""
     port = free_port()
-    async with asyncio.timeout(PATIENCE), make(f"nats://127.0.0.1:{port}", heartbeat=0.02) as agent:
+    async with asyncio.timeout(PATIENCE), make_agent(f"nats://127.0.0.1:{port}", heartbeat=0.02) as agent:
         await asyncio.sleep(0.1)
-        assert not agent.bus_connected
+        assert not agent.nats_connected
         agent.update(apps=["shop"])
 
 
 async def test_announces_again_when_the_bus_returns() -> None:
     """1.3: the first message after an outage is a fresh announcement, not a stale heartbeat."""
-    async with Nats() as nats, listening(nats.url) as ear, make(nats.url, heartbeat=0.3) as agent:
+    async with Nats() as nats, listening(nats.url) as ear, make_agent(nats.url, heartbeat=0.3) as agent:
         await ear.until(1)
         nats.kill()
-        await until(lambda: not agent.bus_connected)
+        await until(lambda: not agent.nats_connected)
         await asyncio.sleep(1)
         heard = len(ear.messages)
         back = time.time_ns() // 1_000_000
@@ -155,8 +155,8 @@ async def test_announces_again_when_the_bus_returns() -> None:
 async def test_frozen_bus_does_not_hold_up_the_exit() -> None:
     """1.1: the leave message is best effort and has a timeout."""
     async with Nats() as nats:
-        async with asyncio.timeout(PATIENCE), make(nats.url) as agent:
-            await until(lambda: agent.bus_connected)
+        async with asyncio.timeout(PATIENCE), make_agent(nats.url) as agent:
+            await until(lambda: agent.nats_connected)
             nats.freeze()
         nats.thaw()
 
@@ -169,7 +169,7 @@ async def test_boot_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(boot, "_last_boot", 0)
     async with Nats() as nats, listening(nats.url) as ear:
         for life in (1, 2):
-            async with make(nats.url, boot_file=kept):
+            async with make_agent(nats.url, boot_file=kept):
                 # The previous run's leave message may arrive during this run.
                 await until(lambda life=life: ear.kinds().count(MessageKind.ANNOUNCE) >= life)  # type: ignore[misc]
     boots = [message.boot for message in ear.messages if message.kind is MessageKind.ANNOUNCE]

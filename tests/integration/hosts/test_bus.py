@@ -26,9 +26,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from nacl.utils import random as random_bytes
 
 from smartgw_hosts.bus import queue
-from smartgw_hosts.bus.client import Bus, BusAway
-from smartgw_hosts.bus.connection import BusAddress
-from smartgw_hosts.bus.queue import JOBS, QUEUED_BYTES, Delivery
+from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
+from smartgw_hosts.bus.connection import NatsAddress
+from smartgw_hosts.bus.queue import MAX_JOBS, MAX_QUEUED_BYTES, Delivery
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.state_stores import until
@@ -49,10 +49,10 @@ async def running(
     on_state: Callable[[bool], None] | None = None,
     ping_interval: float = 5.0,
     patience: float = 10.0,
-) -> AsyncIterator[tuple[Bus, Got]]:
+) -> AsyncIterator[tuple[NatsClient, Got]]:
     """Yield a started client with a short reconnect delay, and the messages that it receives."""
     got: Got = []
-    bus = Bus(
+    bus = NatsClient(
         servers,
         name="test",
         nkey_seed=nkey_seed,
@@ -73,12 +73,12 @@ async def running(
         await bus.stop()
 
 
-async def connected(bus: Bus) -> None:
+async def connected(bus: NatsClient) -> None:
     async with asyncio.timeout(PATIENCE):
         await bus.wait_connected()
 
 
-async def received(bus: Bus, got: Got, payload: bytes) -> bool:
+async def received(bus: NatsClient, got: Got, payload: bytes) -> bool:
     """Return whether the client receives a message that it publishes itself."""
     if not bus.publish("t.probe", payload):
         return False
@@ -124,7 +124,7 @@ async def test_a_late_pong_ends_nothing() -> None:
     """A PONG that arrives after ping() timed out does not end the read loop."""
     async with Nats() as server, running(server.url, patience=0.5) as (bus, got):
         server.freeze()
-        with pytest.raises(BusAway):
+        with pytest.raises(NatsUnavailable):
             await bus.ping()
         server.thaw()
         await until(lambda: server.ready())
@@ -200,7 +200,7 @@ async def test_bad_credentials_end_no_start(caplog: pytest.LogCaptureFixture) ->
     ):
         await until(lambda: bus.counters["dial_failures"] >= 5)
         assert len(lines(caplog, "cannot connect")) == 1
-        with pytest.raises(BusAway):
+        with pytest.raises(NatsUnavailable):
             await bus.ping()
         server.reload(users(other, public))
         await connected(bus)
@@ -239,7 +239,7 @@ async def test_a_refused_subscription_is_no_connection(caplog: pytest.LogCapture
         assert await received(bus, got, b"after")
         server.reload(denied)
         await until(lambda: not bus.connected)
-        with pytest.raises(BusAway):
+        with pytest.raises(NatsUnavailable):
             await bus.ping()
 
 
@@ -340,7 +340,7 @@ async def test_a_frozen_server_is_noticed() -> None:
 
     Published messages do not pile up in the meantime.
     """
-    default = inspect.signature(Bus).parameters["ping_interval"].default
+    default = inspect.signature(NatsClient).parameters["ping_interval"].default
     assert 3 * default <= 6
     async with Nats() as server, running(server.url, ping_interval=0.2) as (bus, got):
         server.freeze()
@@ -511,13 +511,13 @@ async def test_no_secret_is_told(caplog: pytest.LogCaptureFixture) -> None:
         async with running(url, f"nats://t0k3n@127.0.0.1:{server.port}", up=False) as (bus, _):
             await until(lambda: bus.counters["dial_failures"] >= 2)
     assert lines(caplog, "cannot connect")
-    shown = caplog.text + repr(BusAddress.parse(url)) + str(BusAddress.parse(url))
+    shown = caplog.text + repr(NatsAddress.parse(url)) + str(NatsAddress.parse(url))
     for text in ("nats://u:pa/s3cr@t@h:1", "nats://u:s3cr@h:port", "http://u:s3cr@h"):
         with pytest.raises(ValueError, match="NATS server 1: expected nats://") as refused:
-            Bus([text], name="test")
+            NatsClient([text], name="test")
         shown += str(refused.getrepr(style="value"))
     with pytest.raises(ValueError, match="NKey seed") as refused:
-        Bus([server.url], name="test", nkey_seed="SUNOTs3crASEED")
+        NatsClient([server.url], name="test", nkey_seed="SUNOTs3crASEED")
     shown += str(refused.getrepr(style="value"))
     assert "s3cr" not in shown
     assert "t0k3n" not in shown
@@ -574,7 +574,7 @@ class Slow:
 async def test_others_come_before_each_piece_of_work() -> None:
     """1.8: the hook runs before messages are read and before each batch is handled."""
     events: list[str] = []
-    bus = Bus(("nats://127.0.0.1:1",), name="before", before=lambda: events.append("before"))
+    bus = NatsClient(("nats://127.0.0.1:1",), name="before", before_batch=lambda: events.append("before"))
 
     def handle(_subject: str, _payload: bytes) -> None:
         events.append("message")
@@ -585,12 +585,12 @@ async def test_others_come_before_each_piece_of_work() -> None:
     bus.subscribe("t.>", handle)
     for _ in range(5):
         bus._deliver("t.>", b"t.a", b"x", b"", b"")
-    await bus.queue.handled()
+    await bus.queue.wait_handled()
     text = " ".join(events)
     assert text.startswith("before message before message")
     assert text.count("message") == 5
     async with Nats() as server:
-        reading = Bus((server.url,), name="before", before=lambda: events.append("reads"))
+        reading = NatsClient((server.url,), name="before", before_batch=lambda: events.append("reads"))
         reading.subscribe("t.>", lambda *_: None)
         await reading.start()
         await connected(reading)
@@ -609,42 +609,42 @@ async def test_jobs_keep_their_order(hurry: bool) -> None:
     """
     done: list[bytes] = []
     Slow.threads.clear()
-    count = 5 * JOBS + 3
-    bus = Bus(("nats://127.0.0.1:1",), name="jobs")
-    bus.follow("t.>", lambda delivery: Slow(delivery, done))
+    count = 5 * MAX_JOBS + 3
+    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
+    bus.subscribe_raw("t.>", lambda delivery: Slow(delivery, done))
     bus.queue.hurry = hurry
     for number in range(count):
         bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
         if number == count // 2:
-            half = asyncio.create_task(bus.queue.handled())
+            half = asyncio.create_task(bus.queue.wait_handled())
             await asyncio.sleep(0)
     await asyncio.wait_for(half, PATIENCE)
     assert len(done) >= count // 2 + 1
     bus._deliver("t.>", b"t.a", b"last", b"", b"")
-    await asyncio.wait_for(bus.queue.handled(), PATIENCE)
+    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
     assert done == [b"%d" % number for number in range(count)] + [b"last"]
     assert hurry or Slow.threads - {threading.get_ident()}
-    assert bus.queue.feeds["t.>"].queued == bus.queue._bytes == 0
+    assert bus.queue.subscriptions["t.>"].queued == bus.queue._bytes == 0
     bus.queue.close()
 
 
 async def test_a_raising_job_hurts_only_its_message(caplog: pytest.LogCaptureFixture) -> None:
     """A job's exception, even on the thread, is counted and logged, and later jobs still run."""
     done: list[bytes] = []
-    bus = Bus(("nats://127.0.0.1:1",), name="jobs")
+    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
 
     def handle(delivery: Delivery) -> Slow | None:
         if delivery.payload == b"cancelled":
             raise asyncio.CancelledError
         return Slow(delivery, done, bad=b"bad")
 
-    bus.follow("t.>", handle)
+    bus.subscribe_raw("t.>", handle)
     for payload in (b"1", b"bad", b"2", b"cancelled", b"3"):
         bus._deliver("t.>", b"t.a", payload, b"", b"")
-    await asyncio.wait_for(bus.queue.handled(), PATIENCE)
+    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
     assert done == [b"1", b"2", b"3"]
     assert bus.counters["handler_errors"] == 2
-    assert bus.queue.feeds["t.>"].queued == bus.queue._bytes == 0
+    assert bus.queue.subscriptions["t.>"].queued == bus.queue._bytes == 0
     assert len(lines(caplog, "handler failed")) == 1
     bus.queue.close()
 
@@ -661,11 +661,11 @@ async def test_no_job_waits_for_the_thread() -> None:
                 stuck.wait(PATIENCE)
             super().work()
 
-    bus = Bus(("nats://127.0.0.1:1",), name="jobs")
-    bus.follow("t.>", lambda delivery: Stuck(delivery, done))
+    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
+    bus.subscribe_raw("t.>", lambda delivery: Stuck(delivery, done))
     for number in range(500):
         bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
-    await asyncio.wait_for(bus.queue.handled(), PATIENCE)
+    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
     assert done == [b"%d" % number for number in range(500)]
     stuck.set()
     bus.queue.close()
@@ -685,41 +685,41 @@ async def test_the_turns_go_on_whatever_fails(
     def no_thread() -> None:
         raise RuntimeError("can't start new thread")
 
-    bus = Bus(("nats://127.0.0.1:1",), name="jobs", before=before)
-    bus.follow("t.>", lambda delivery: Slow(delivery, done))
+    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs", before_batch=before)
+    bus.subscribe_raw("t.>", lambda delivery: Slow(delivery, done))
     with monkeypatch.context() as patch:
-        patch.setattr(queue, "_Thread", no_thread)
+        patch.setattr(queue, "_WorkerThread", no_thread)
         for number in range(100):
             bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
-        await asyncio.wait_for(bus.queue.handled(), PATIENCE)
+        await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
     assert done == [b"%d" % number for number in range(100)]
     assert len(lines(caplog, "signature verification thread: can't start")) == 1
     fails = False
     bus._deliver("t.>", b"t.a", b"after", b"", b"")
-    await asyncio.wait_for(bus.queue.handled(), PATIENCE)
+    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
     assert done[-1] == b"after"
-    assert bus.queue._helper is not None
+    assert bus.queue._worker is not None
     bus.queue.close()
 
 
 async def test_a_hurry_leaves_nothing_to_the_thread() -> None:
     """1.8: memory stays bounded when thousands of jobs are processed without a pause."""
     done: list[bytes] = []
-    bus = Bus(("nats://127.0.0.1:1",), name="jobs")
+    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
     most = 0
 
     def handle(delivery: Delivery) -> Slow:
         nonlocal most
-        most = max(most, len(bus.queue._begun_now), len(bus.queue._jobs))
+        most = max(most, len(bus.queue._unsubmitted), len(bus.queue._jobs))
         return Slow(delivery, done)
 
-    bus.follow("t.>", handle)
+    bus.subscribe_raw("t.>", handle)
     bus.queue.hurry = True
     for number in range(5_000):
         bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
-    await asyncio.wait_for(bus.queue.handled(), PATIENCE)
+    await asyncio.wait_for(bus.queue.wait_handled(), PATIENCE)
     assert len(done) == 5_000
-    assert most <= JOBS
+    assert most <= MAX_JOBS
     bus.queue.close()
 
 
@@ -727,11 +727,11 @@ async def test_jobs_end_with_the_bus() -> None:
     """Queued and running jobs are dropped, waiters are released and the thread exits."""
     threads = set(threading.enumerate())
     done: list[bytes] = []
-    bus = Bus(("nats://127.0.0.1:1",), name="jobs")
-    bus.follow("t.>", lambda delivery: Slow(delivery, done))
+    bus = NatsClient(("nats://127.0.0.1:1",), name="jobs")
+    bus.subscribe_raw("t.>", lambda delivery: Slow(delivery, done))
     for number in range(1_000):
         bus._deliver("t.>", b"t.a", b"%d" % number, b"", b"")
-    waiting = asyncio.create_task(bus.queue.handled())
+    waiting = asyncio.create_task(bus.queue.wait_handled())
     await until(lambda: done)
     (thread,) = set(threading.enumerate()) - threads
     await bus.stop()
@@ -744,15 +744,15 @@ async def test_jobs_end_with_the_bus() -> None:
 
 async def test_what_makes_the_bus_press() -> None:
     """1.8: a backlog that is long, large or old gets more time on the event loop."""
-    bus = Bus(("nats://127.0.0.1:1",), name="press")
+    bus = NatsClient(("nats://127.0.0.1:1",), name="press")
     bus.subscribe("t.>", lambda *_: None, limit=100)
     now = time.monotonic()
     bus._deliver("t.>", b"t.a", b"x", b"", b"")
-    assert not bus.queue.pressing(now)
-    assert bus.queue.pressing(now + 60)
+    assert not bus.queue.is_backlogged(now)
+    assert bus.queue.is_backlogged(now + 60)
     for _ in range(50):
         bus._deliver("t.>", b"t.a", b"x", b"", b"")
-    assert bus.queue.pressing(now)
+    assert bus.queue.is_backlogged(now)
 
 
 async def test_all_that_is_kept_of_a_message_counts() -> None:
@@ -763,9 +763,9 @@ async def test_all_that_is_kept_of_a_message_counts() -> None:
         (b"t.a", b"", b"\xff" * 4_000, b""),
         (b"t.a", b"", b"", bytes(8_000)),
     ):
-        bus = Bus(("nats://127.0.0.1:1",), name="size")
+        bus = NatsClient(("nats://127.0.0.1:1",), name="size")
         bus.subscribe("t.>", lambda *_: None, limit=100_000)
         for _ in range(5_000):
             bus._deliver("t.>", subject, payload, reply, headers)
-        assert 0.7 < (5_000 - bus.counters["drops"]) * 8_000 / QUEUED_BYTES < 1.01
-        assert bus.queue.pressing(time.monotonic())
+        assert 0.7 < (5_000 - bus.counters["drops"]) * 8_000 / MAX_QUEUED_BYTES < 1.01
+        assert bus.queue.is_backlogged(time.monotonic())

@@ -7,9 +7,9 @@ import pytest
 
 from smartgw_hosts import agent
 from smartgw_hosts import agent as agent_module
-from smartgw_hosts.agent import AGAIN_SECONDS, ChallengeWatch
+from smartgw_hosts.agent import WARNING_INTERVAL_SECONDS, ChallengeWatch
 from smartgw_hosts.protocol import enrollment
-from tests.support.hosts.agents import make
+from tests.support.hosts.agents import make_agent
 from tests.support.hosts.bus_messages import identity_of
 from tests.support.servers import Nats, free_port
 
@@ -26,9 +26,9 @@ def warnings(
         now += 1.0
         before = [at for at in challenges if at <= now]
         if before:
-            watch.challenged(before[-1])
+            watch.record_challenge(before[-1])
         connected = sum(at <= now for at in bus) % 2 == 1
-        silent = watch.silence(now, connected=connected)
+        silent = watch.overdue_seconds(now, connected=connected)
         if silent is not None:
             told.append((round(now), round(silent)))
     return told
@@ -61,20 +61,20 @@ def test_it_is_said_once_and_then_rarely(
 def test_the_end_of_a_warning_is_told_once() -> None:
     """17.31: a warning is followed by a message when the problem is resolved."""
     watch = ChallengeWatch(0.0)
-    assert not watch.challenged(1.0)
-    assert watch.silence(200.0, connected=True) is not None
-    assert not watch.challenged(1.0)
-    assert watch.challenged(201.0)
-    assert not watch.challenged(201.0)
-    assert not watch.challenged(261.0)
-    assert watch.silence(201.0 + AGAIN_SECONDS, connected=True) is not None
+    assert not watch.record_challenge(1.0)
+    assert watch.overdue_seconds(200.0, connected=True) is not None
+    assert not watch.record_challenge(1.0)
+    assert watch.record_challenge(201.0)
+    assert not watch.record_challenge(201.0)
+    assert not watch.record_challenge(261.0)
+    assert watch.overdue_seconds(201.0 + WARNING_INTERVAL_SECONDS, connected=True) is not None
 
 
 async def test_a_host_that_nobody_asks_says_why(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """17.31: the causes are a missing enrollment (entry included) or a wrong cluster or NATS."""
-    monkeypatch.setattr(agent, "FIRST_SECONDS", 0.3)
+    monkeypatch.setattr(agent, "FIRST_CHALLENGE_SECONDS", 0.3)
     monkeypatch.setattr(agent_module, "WATCH_INTERVAL", 0.05)
     caplog.set_level(logging.INFO)
 
@@ -87,7 +87,7 @@ async def test_a_host_that_nobody_asks_says_why(
                 await asyncio.sleep(0.01)
 
     async with Nats() as nats:
-        async with make(nats.url.replace("nats://", "nats://user:hush@")):
+        async with make_agent(nats.url.replace("nats://", "nats://user:hush@")):
             text = await warning(1)
             await asyncio.sleep(0.3)
             assert await warning(1) == text
@@ -97,5 +97,5 @@ async def test_a_host_that_nobody_asks_says_why(
         [entry] = enrollment.parse(text[text.index("[[host]]") :])
         assert (entry.host_id, entry.cluster, entry.apps) == ("h1", "c1", ("shop", "blog"))
         assert entry.key == identity_of("h1").public_key
-    async with make(f"nats://127.0.0.1:{free_port()}"):
+    async with make_agent(f"nats://127.0.0.1:{free_port()}"):
         assert "the host is not connected to NATS (127.0.0.1:" in await warning(2)

@@ -13,19 +13,19 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 
 import pytest
 
-from smartgw.features.hosts.trust import Trust
-from smartgw_hosts.bus.client import Bus
+from smartgw.features.hosts.trust import EnrollmentRegistry
+from smartgw_hosts.bus.client import NatsClient
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry import discovery as listener_module
-from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, LASTING
-from smartgw_hosts.registry.discovery import AT_ONCE, MANY_APPS, SLOW, Discovery, EnrollmentSource
+from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, MIN_OVERLAP_SECONDS
+from smartgw_hosts.registry.discovery import MAX_HOSTS_PER_BATCH, MANY_APPS, SLOW_PING_SECONDS, Discovery, EnrollmentSource
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings, Update
-from tests.support.hosts.bus_messages import CLUSTER, Speaker, identity_of
+from tests.support.hosts.bus_messages import CLUSTER, SimulatedHost, identity_of
 from tests.support.paths import REPO
 from tests.support.servers import PATIENCE, Nats
 
@@ -91,8 +91,8 @@ class Ear:
     listener: Discovery
     pool: Pool
     prober: FakeProber
-    speech: Bus
-    hearing: Bus
+    speech: NatsClient
+    hearing: NatsClient
     clock: Clock
     table: dict[str, HostRecord] = field(default_factory=dict)
     history: list[tuple[str, str, str]] = field(default_factory=list)
@@ -108,7 +108,7 @@ class Ear:
             self.history.append((host_id, "removed", ""))
 
     def say(
-        self, speaker: Speaker, kind: MessageKind = MessageKind.HEARTBEAT, *, ago: float = 0.0
+        self, speaker: SimulatedHost, kind: MessageKind = MessageKind.HEARTBEAT, *, ago: float = 0.0
     ) -> bool:
         message = speaker.message(kind, time.time() - ago - 1_800_000_000)
         return self.speech.publish(*messages.encode(message, CLUSTER, speaker.identity))
@@ -143,7 +143,7 @@ class Ear:
         await self.until(lambda: self.listener.counters["stalls"] > before)
 
     @asynccontextmanager
-    async def beating(self, *speakers: Speaker) -> AsyncIterator[None]:
+    async def beating(self, *speakers: SimulatedHost) -> AsyncIterator[None]:
         """Send heartbeats from these hosts for the duration of the context."""
 
         async def beat() -> None:
@@ -169,7 +169,7 @@ async def ear(
 ) -> AsyncIterator[Ear]:
     pool, prober, clock = Pool(CLUSTER, settings), FakeProber(), Clock()
     hearing, speech = (
-        Bus([server.url], name=name, timeout=patience, backoff=(0.05, 0.1))
+        NatsClient([server.url], name=name, timeout=patience, backoff=(0.05, 0.1))
         for name in ("ear", "mouth")
     )
     listener = Discovery(
@@ -197,7 +197,7 @@ async def ear(
 async def test_announce_verify_route() -> None:
     """1.5, 2.1: an enrolled host that announces itself is challenged, then healthy."""
     async with Nats() as server, ear(server) as heard:
-        heard.say(Speaker(apps=("shop", "blog")), MessageKind.ANNOUNCE)
+        heard.say(SimulatedHost(apps=("shop", "blog")), MessageKind.ANNOUNCE)
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
         assert heard.table["h1"].apps == ("shop", "blog")
         assert heard.prober.asked == [
@@ -208,17 +208,17 @@ async def test_announce_verify_route() -> None:
 async def test_a_heartbeat_announces() -> None:
     """1.3: a gateway that has just started fills its pool from heartbeats alone."""
     async with Nats() as server, ear(server) as heard:
-        heard.say(Speaker())
+        heard.say(SimulatedHost())
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
 
 
 async def test_leave() -> None:
     """1.5: a host that leaves is unhealthy at once; a forged leave removes nobody (1.2)."""
     async with Nats() as server, ear(server) as heard:
-        speaker = Speaker()
+        speaker = SimulatedHost()
         async with heard.beating(speaker):
             await heard.until(lambda: heard.state() == HostState.HEALTHY)
-            forger = Speaker(key_of="stranger", boot=speaker.boot, sequence=10_000)
+            forger = SimulatedHost(signer="stranger", boot=speaker.boot, sequence=10_000)
             heard.say(forger, MessageKind.LEAVE)
             await heard.until(lambda: heard.pool.counters["bad_signature"] == 1)
             assert heard.state() == HostState.HEALTHY
@@ -230,20 +230,20 @@ async def test_leave() -> None:
 async def test_two_processes_with_one_id() -> None:
     """17.7: the older process is reported while it sends messages, and forgotten when it stops."""
     async with Nats() as server, ear(server) as heard:
-        older = Speaker(address="http://10.0.0.2:8001")
+        older = SimulatedHost(address="http://10.0.0.2:8001")
 
         def found() -> list[tuple[str, str]]:
-            return list(heard.listener.duplicates.lasting(heard.clock()))
+            return list(heard.listener.duplicates.confirmed(heard.clock()))
 
         async def ignored(times: int) -> None:
             heard.say(older)
             await heard.until(lambda: heard.pool.counters["superseded_boot"] == times)
 
-        heard.say(Speaker(boot=101))
+        heard.say(SimulatedHost(boot=101))
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
         await ignored(1)
         assert found() == []
-        await heard.later(LASTING)
+        await heard.later(MIN_OVERLAP_SECONDS)
         await ignored(2)
         assert found() == [("h1", older.address)]
         await heard.later(DUPLICATE_TTL)
@@ -253,7 +253,7 @@ async def test_two_processes_with_one_id() -> None:
 async def test_missed_heartbeats_and_return() -> None:
     """1.6: three missed heartbeats make a host unhealthy; it returns only by a fresh proof."""
     async with Nats() as server, ear(server) as heard:
-        speaker = Speaker()
+        speaker = SimulatedHost()
         heard.say(speaker)
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
         await heard.later(2)
@@ -269,7 +269,7 @@ async def test_missed_heartbeats_and_return() -> None:
 async def test_the_bus_away_demotes_nobody() -> None:
     """1.7: no lease expires during a NATS outage or right after it."""
     async with Nats() as server, ear(server) as heard:
-        speakers = Speaker("h1"), Speaker("h2")
+        speakers = SimulatedHost("h1"), SimulatedHost("h2")
         async with heard.beating(*speakers):
             await heard.until(lambda: heard.state("h1") == heard.state("h2") == HostState.HEALTHY)
             told = len(heard.history)
@@ -291,15 +291,15 @@ async def test_the_bus_away_demotes_nobody() -> None:
 async def test_a_frozen_bus_demotes_nobody(patience: float) -> None:
     """1.7: a frozen server counts as an outage, because heartbeats queue behind its late PONG."""
     async with Nats() as server, ear(server, patience=patience) as heard:
-        heard.say(Speaker())
+        heard.say(SimulatedHost())
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
         await heard.later(1)
-        await heard.until(lambda: not heard.listener._asks)  # the first ping has completed
+        await heard.until(lambda: not heard.listener._probes)  # the first ping has completed
         server.freeze()
-        await heard.in_the_end(lambda: heard.listener._asks)  # the lease is due
-        await asyncio.sleep(1.2 * SLOW)
+        await heard.in_the_end(lambda: heard.listener._probes)  # the lease is due
+        await asyncio.sleep(1.2 * SLOW_PING_SECONDS)
         server.thaw()
-        await heard.until(lambda: not heard.listener._asks)
+        await heard.until(lambda: not heard.listener._probes)
         await heard.later(2)
         assert heard.state() == HostState.HEALTHY
         await heard.in_the_end(lambda: heard.state() == HostState.UNHEALTHY)
@@ -308,7 +308,7 @@ async def test_a_frozen_bus_demotes_nobody(patience: float) -> None:
 async def test_a_stall_of_our_clock_demotes_nobody() -> None:
     """1.7: after a 12 s stall, every lease is renewed for a full term."""
     async with Nats() as server, ear(server) as heard:
-        heard.say(Speaker())
+        heard.say(SimulatedHost())
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
         await heard.stall()
         await heard.later(2)
@@ -321,7 +321,7 @@ async def test_a_proof_that_fails_in_a_stall_is_repeated() -> None:
     async with Nats() as server, ear(server) as heard:
         heard.prober.verdicts["h1"] = Verdict(Proof.TIMEOUT)
         heard.prober.proceed.clear()
-        async with heard.beating(Speaker()):
+        async with heard.beating(SimulatedHost()):
             await heard.until(lambda: heard.prober.under_way)
             await heard.stall()
             heard.prober.proceed.set()
@@ -359,7 +359,7 @@ asyncio.run(main())
 async def test_a_proof_that_was_not_tried_says_nothing() -> None:
     """2.2: without a free port for the challenge, the host keeps its state and is retried."""
     lacking = Verdict(Proof.NOT_TRIED, "no port")
-    speakers = Speaker(), Speaker("h2")
+    speakers = SimulatedHost(), SimulatedHost("h2")
     async with Nats() as server, ear(server) as heard, heard.beating(*speakers):
         heard.prober.verdicts["h2"] = lacking
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
@@ -376,7 +376,7 @@ async def test_a_proof_that_was_not_tried_says_nothing() -> None:
 async def test_a_stopped_gateway_demotes_nobody() -> None:
     """1.7: a gateway that gets no CPU time for two lease terms keeps its hosts."""
     root = REPO
-    async with Nats() as server, ear(server) as heard, heard.beating(Speaker()):
+    async with Nats() as server, ear(server) as heard, heard.beating(SimulatedHost()):
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", STALLED, server.url, cwd=root, stdout=subprocess.PIPE
         )
@@ -414,8 +414,8 @@ async def test_a_removed_enrollment_ends_routing(tmp_path: Path) -> None:
     enroll("h1")
     async with (
         Nats() as server,
-        ear(server, Trust(file, "c1", lambda apps: None)) as heard,
-        heard.beating(Speaker("h1"), Speaker("h2")),
+        ear(server, EnrollmentRegistry(file, "c1", lambda apps: None)) as heard,
+        heard.beating(SimulatedHost("h1"), SimulatedHost("h2")),
     ):
         await heard.until(lambda: heard.state("h1") == HostState.HEALTHY)
         await heard.until(lambda: heard.state("h2") == HostState.PROVISIONAL)
@@ -428,7 +428,7 @@ async def test_a_removed_enrollment_ends_routing(tmp_path: Path) -> None:
 async def test_a_provisional_host_is_never_dialed() -> None:
     """1.4: a key that is not enrolled stays provisional and is never challenged."""
     async with Nats() as server, ear(server) as heard:
-        async with heard.beating(Speaker("stranger"), Speaker("h1")):
+        async with heard.beating(SimulatedHost("stranger"), SimulatedHost("h1")):
             await heard.until(lambda: heard.state("h1") == HostState.HEALTHY)
             await heard.later(2)
         assert heard.state("stranger") == HostState.PROVISIONAL
@@ -438,11 +438,11 @@ async def test_a_provisional_host_is_never_dialed() -> None:
 async def test_refused_messages_are_counted_and_hurt_no_other() -> None:
     """1.2: unsigned, badly signed, stale and replayed messages are counted and ignored."""
     async with Nats() as server, ear(server) as heard:
-        speaker = Speaker()
+        speaker = SimulatedHost()
         heard.speech.publish(f"smartgw.{CLUSTER}.host.h1.heartbeat", b"{}")
         heard.speech.publish(f"smartgw.{CLUSTER}.host.h1.dance", b"x" * 100)
         heard.speech.publish(f"smartgw.{CLUSTER}.host.h1.leave", b"x" * 70_000)
-        heard.say(Speaker(key_of="stranger"))
+        heard.say(SimulatedHost(signer="stranger"))
         heard.say(speaker, ago=60)
         heard.say(speaker)
         speaker.sequence -= 1
@@ -463,7 +463,7 @@ async def test_a_failing_prober_and_a_failing_table_end_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """1.8: an exception for one host fails only that host's proof."""
-    monkeypatch.setattr(listener_module, "RETRY", 0.05)
+    monkeypatch.setattr(listener_module, "RETRY_SECONDS", 0.05)
     async with Nats() as server, ear(server) as heard:
         heard.prober.raises.add("h1")
         failures: list[int] = []
@@ -475,7 +475,7 @@ async def test_a_failing_prober_and_a_failing_table_end_nothing(
             Ear.on_update(heard, records, removed)
 
         heard.on_update = fail_once  # type: ignore[method-assign]
-        async with heard.beating(Speaker("h1"), Speaker("h2")):
+        async with heard.beating(SimulatedHost("h1"), SimulatedHost("h2")):
             await heard.until(lambda: heard.state("h2") == HostState.HEALTHY)
             await heard.until(lambda: heard.state("h1") == HostState.UNHEALTHY)
             assert heard.table["h1"].reason == "verification: unreachable"
@@ -486,8 +486,8 @@ async def test_a_failing_prober_and_a_failing_table_end_nothing(
 
 async def test_a_proof_that_never_ends_keeps_no_place(monkeypatch: pytest.MonkeyPatch) -> None:
     """2.1: a proof times out whatever the prober is waiting for."""
-    monkeypatch.setattr(listener_module, "PROOF_TIMEOUT", 0.2)
-    async with Nats() as server, ear(server) as heard, heard.beating(Speaker()):
+    monkeypatch.setattr(listener_module, "VERIFICATION_TIMEOUT", 0.2)
+    async with Nats() as server, ear(server) as heard, heard.beating(SimulatedHost()):
         heard.prober.proceed.clear()
         await heard.until(lambda: heard.state() == HostState.UNHEALTHY)
         assert heard.table["h1"].reason == "verification: timeout"
@@ -495,7 +495,7 @@ async def test_a_proof_that_never_ends_keeps_no_place(monkeypatch: pytest.Monkey
 
 async def test_suspect_is_challenged_at_once() -> None:
     """3.7: a host that the data path could not reach is challenged at once."""
-    async with Nats() as server, ear(server) as heard, heard.beating(Speaker()):
+    async with Nats() as server, ear(server) as heard, heard.beating(SimulatedHost()):
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
         await heard.later(1)  # an address gets at most one challenge per second
         heard.prober.verdicts["h1"] = Verdict(Proof.UNREACHABLE)
@@ -507,7 +507,7 @@ async def test_suspect_is_challenged_at_once() -> None:
 async def test_drops_of_ours_count_against_nobody() -> None:
     """1.7: heartbeats that the gateway dropped do not count against the host."""
     async with Nats() as server, ear(server) as heard:
-        heard.say(Speaker())
+        heard.say(SimulatedHost())
         await heard.until(lambda: heard.state() == HostState.HEALTHY)
         for _ in range(12):
             heard.hearing.counters["drops"] += 1
@@ -520,13 +520,13 @@ async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """1.8: 1,000 simultaneous hosts are verified 64 at a time, and changes arrive in batches."""
     names = [f"h{number}" for number in range(1000)]
     async with Nats() as server, ear(server, FixedTrust(*names), PoolSettings()) as heard:
-        monkeypatch.setattr(listener_module, "PROOF_TIMEOUT", PATIENCE)
+        monkeypatch.setattr(listener_module, "VERIFICATION_TIMEOUT", PATIENCE)
         heard.prober.proceed.clear()
         said = [
             messages.encode(
                 speaker.message(MessageKind.ANNOUNCE, time.time() - 1_800_000_000), CLUSTER, key
             )
-            for speaker, key in ((Speaker(name), identity_of(name)) for name in names)
+            for speaker, key in ((SimulatedHost(name), identity_of(name)) for name in names)
         ]
         assert all([heard.speech.publish(*message) for message in said])
         await heard.until(lambda: len(heard.pool.records()) == 1000)
@@ -535,7 +535,7 @@ async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         await heard.until(lambda: len(heard.table) == 1000)
         assert heard.prober.most == 64
         assert len(heard.batches) < 800
-        assert 1 < max(heard.batches) <= AT_ONCE
+        assert 1 < max(heard.batches) <= MAX_HOSTS_PER_BATCH
 
 
 async def test_hosts_with_many_apps_come_one_by_one() -> None:
@@ -544,7 +544,7 @@ async def test_hosts_with_many_apps_come_one_by_one() -> None:
     trust, apps = FixedTrust(*names), tuple(f"app-{number}" for number in range(MANY_APPS))
     async with Nats() as server, ear(server, trust, PoolSettings()) as heard:
         for name in names:
-            heard.say(Speaker(name, apps=apps))
+            heard.say(SimulatedHost(name, apps=apps))
         await heard.until(lambda: all(heard.state(name) == HostState.HEALTHY for name in names))
         heard.history.clear()
         renewed = FixedTrust(*names[:-1], apps=("app-*",))
@@ -556,6 +556,6 @@ async def test_hosts_with_many_apps_come_one_by_one() -> None:
         heard.history.clear()
         first, second = heard.listener._pool.records()[:2]
         greedy = replace(second, refused_apps=(("other", "not_granted"),))
-        heard.listener._carry_out([Update(first), Update(greedy)])
+        heard.listener._execute([Update(first), Update(greedy)])
         await heard.until(lambda: len(heard.history) == 2)
         assert heard.history[0][0] == first.host_id

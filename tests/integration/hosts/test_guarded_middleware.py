@@ -17,8 +17,8 @@ from smartgw_hosts.middleware import SmartgwASGI, aiohttp_middleware
 from smartgw_hosts.ownership.clusters import epoch, owner
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.write_guard import WriteGuard
-from tests.support.directory_server import answer, list_text, validator
-from tests.support.hosts.challenges import ADDRESS, IDENTITY, ask, body_of, proves, responder
+from tests.support.directory_server import http_response, list_text, validator
+from tests.support.hosts.challenges import ADDRESS, IDENTITY, new_challenge, challenge_body, is_valid_proof, responder
 from tests.support.servers import PATIENCE
 
 Event = MutableMapping[str, Any]
@@ -32,14 +32,14 @@ MARK = f"c2; epoch={epoch(IDS)}"
 async def agent(*, listed: bool = True) -> AsyncIterator[HostAgent]:
     """Yield an offline agent for a host in c1. If `listed` is set, it has the cluster list."""
     async with validator() as gateway:
-        gateway.says = answer(list_text(*IDS), 200, "Age: 0")
+        gateway.response = http_response(list_text(*IDS), 200, "Age: 0")
         made = HostAgent(
             cluster="c1",
             host_id="h1",
             identity=IDENTITY,
             address=ADDRESS,
             apps=(OURS, THEIRS),
-            bus_servers=["nats://127.0.0.1:1"],
+            nats_servers=["nats://127.0.0.1:1"],
             gateways=[gateway.url] if listed else [],
         )
         made.guard.start()
@@ -132,11 +132,11 @@ async def test_asgi_flags_what_nobody_is_sure_of() -> None:
 async def test_asgi_still_answers_challenges() -> None:
     """2.1, 4.8: a challenge is a POST but does not count as a write."""
     async with agent() as source:
-        asked = ask()
+        asked = new_challenge()
         status, fields, body = await Asgi(source).ask(
-            THEIRS, path=challenge.PATH.decode(), body=body_of(asked)
+            THEIRS, path=challenge.PATH.decode(), body=challenge_body(asked)
         )
-        assert proves(asked, status, body)
+        assert is_valid_proof(asked, status, body)
         assert b"x-smartgw-owner" not in fields
 
 

@@ -10,11 +10,11 @@ import pytest
 
 from smartgw_hosts.ownership.clusters import epoch, owner
 from smartgw_hosts.protocol import challenge
-from tests.support.directory_server import LiveValidator, answer, list_text
+from tests.support.directory_server import LiveValidator, http_response, list_text
 from tests.support.gateway import wait_until
-from tests.support.hosts.challenges import ask, proves
-from tests.support.hosts.sidecars import Running, sidecar
-from tests.support.raw_http import Answer
+from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.sidecars import RunningSidecar, sidecar
+from tests.support.raw_http import RawResponse
 from tests.support.upstreams import Script, Upstream, answering, serve
 
 IDS = ("c1", "c2", "c3")
@@ -27,7 +27,7 @@ MARK = f"c2; epoch={epoch(IDS)}"
 def gateway() -> Iterator[LiveValidator]:
     """Yield a fake gateway that serves a list of three clusters."""
     running = LiveValidator()
-    running.says = answer(list_text(*IDS), 200, "Age: 0")
+    running.response = http_response(list_text(*IDS), 200, "Age: 0")
     yield running
     running.close()
 
@@ -35,7 +35,7 @@ def gateway() -> Iterator[LiveValidator]:
 @contextmanager
 def front(
     *gateways: LiveValidator, script: Script = serve, raw: bool = False
-) -> Iterator[tuple[Upstream, Running]]:
+) -> Iterator[tuple[Upstream, RunningSidecar]]:
     """Yield an app and its guarded sidecar, after the sidecar has loaded any cluster list."""
     app = Upstream(script)
     urls = [gateway.url for gateway in gateways]
@@ -55,20 +55,20 @@ def head(app: str, method: str = "POST", *lines: str, length: int = 0) -> bytes:
     return "\r\n".join([*fields, f"Content-Length: {length}", "", ""]).encode()
 
 
-def asked(running: Running, *request: bytes, method: str = "POST") -> Answer:
+def asked(running: RunningSidecar, *request: bytes, method: str = "POST") -> RawResponse:
     """Send a request on a new connection and return the response."""
     with running.connect() as client:
         client.send(*request)
-        return client.answer(method)
+        return client.read_response(method)
 
 
-def assert_refused(got: Answer) -> None:
+def assert_refused(got: RawResponse) -> None:
     """Assert that the response is the guard's complete 421."""
-    assert (got.status, got.one("x-smartgw-owner")) == (421, MARK)
+    assert (got.status, got.header("x-smartgw-owner")) == (421, MARK)
     error = json.loads(got.body)["error"]
     assert (error["status"], error["reason"]) == (421, "not_owner")
     assert (error["owner"], error["epoch"]) == ("c2", epoch(IDS))
-    assert got.one("cache-control") == "no-store"
+    assert got.header("cache-control") == "no-store"
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "MKCOL", "post"])
@@ -86,7 +86,7 @@ def test_reads_pass(gateway: LiveValidator, method: str) -> None:
     """4.8: the rule applies only to writes, so reads are served anywhere and are not flagged."""
     with front(gateway) as (app, running):
         got = asked(running, head(THEIRS, method), method=method)
-        assert (got.status, got.all("x-smartgw-owner")) == (200, [])
+        assert (got.status, got.header_values("x-smartgw-owner")) == (200, [])
     assert len(app.requests) == 1
 
 
@@ -104,20 +104,20 @@ def test_the_connection_goes_on(gateway: LiveValidator) -> None:
     with front(gateway) as (app, running), running.connect() as client:
         for _ in range(2):
             client.send(head(THEIRS, length=len(smuggled)), smuggled[:10])
-            assert_refused(client.answer("POST"))
+            assert_refused(client.read_response("POST"))
             client.send(smuggled[10:], head(OURS))
-            assert client.answer("POST").status == 200
+            assert client.read_response("POST").status == 200
         client.send(
             head(THEIRS, "POST", "Transfer-Encoding: chunked").replace(
                 b"Content-Length: 0\r\n", b""
             )
         )
-        assert_refused(client.answer("POST"))
+        assert_refused(client.read_response("POST"))
         client.send(b"5\r\nhello\r\n0\r\n\r\n")
-        question = ask()
+        question = new_challenge()
         client.send(challenge.request(question))
-        got = client.answer("POST")
-        assert proves(question, got.status, got.body)
+        got = client.read_response("POST")
+        assert is_valid_proof(question, got.status, got.body)
     assert [request.method for request in app.requests] == ["POST", "POST"]
 
 
@@ -125,10 +125,10 @@ def test_expect(gateway: LiveValidator) -> None:
     """4.8, RFC 9110 10.1.1: a client that expects 100 gets the 421 and sends no body."""
     with front(gateway) as (app, running), running.connect() as client:
         client.send(head(THEIRS, "PUT", "Expect: 100-continue", length=1_000_000))
-        got = client.answer("PUT")
+        got = client.read_response("PUT")
         assert_refused(got)
         assert got.interim == []
-        assert got.one("connection") == "close"
+        assert got.header("connection") == "close"
         assert client.closed()
     assert app.requests == []
 
@@ -137,10 +137,10 @@ def test_without_a_list_writes_are_flagged() -> None:
     """4.8: a host without a cluster list accepts the write and flags it."""
     with front() as (app, running):
         got = asked(running, head(THEIRS))
-        assert (got.status, got.all("x-smartgw-owner")) == (200, [])
-        assert got.one("x-smartgw-owner-unknown") == "yes"
+        assert (got.status, got.header_values("x-smartgw-owner")) == (200, [])
+        assert got.header("x-smartgw-owner-unknown") == "yes"
         read = asked(running, head(THEIRS, "GET"), method="GET")
-        assert read.all("x-smartgw-owner-unknown") == []
+        assert read.header_values("x-smartgw-owner-unknown") == []
         guard = running.sidecar.guard
         assert guard is not None
         assert guard.counters == {"refused": 0, "unsure": 1}
@@ -151,8 +151,8 @@ def test_a_flag_beside_other_lines_of_ours() -> None:
     """4.8: the flag is also set on a reframed response that closes its connection."""
     with front(script=answering(b"HTTP/1.1 200 OK\r\n\r\nok", then_close=True)) as (_, running):
         got = asked(running, head(THEIRS, "POST", "Connection: close"))
-        assert (got.body, got.framing, got.one("connection")) == (b"ok", "chunked", "close")
-        assert got.one("x-smartgw-owner-unknown") == "yes"
+        assert (got.body, got.framing, got.header("connection")) == (b"ok", "chunked", "close")
+        assert got.header("x-smartgw-owner-unknown") == "yes"
 
 
 def test_an_app_cannot_set_the_mark(gateway: LiveValidator) -> None:
@@ -171,5 +171,5 @@ def test_raw_relays_everything(gateway: LiveValidator) -> None:
     """4.8: with --raw, the sidecar does not parse requests and therefore rejects none."""
     with front(gateway, raw=True) as (app, running):
         got = asked(running, head(THEIRS))
-        assert (got.status, got.all("x-smartgw-owner")) == (200, [])
+        assert (got.status, got.header_values("x-smartgw-owner")) == (200, [])
     assert len(app.requests) == 1

@@ -29,7 +29,7 @@ async def test_an_app_that_stands_still_holds_no_connection(
 
     async with listening(stand) as port, asyncio.timeout(PATIENCE):
         pool = AppPool("127.0.0.1", port, http2=True)
-        apps = http2_app.Http2Apps(pool, FlushQueue(asyncio.get_running_loop()))
+        apps = http2_app.Http2AppPool(pool, FlushQueue(asyncio.get_running_loop()))
         with pytest.raises(TimeoutError):
             await apps.connect()
         await ended.wait()

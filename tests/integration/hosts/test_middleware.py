@@ -13,7 +13,7 @@ from smartgw_hosts import middleware
 from smartgw_hosts.middleware import SmartgwASGI, aiohttp_middleware
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import PATH
-from tests.support.hosts.challenges import ask, body_of, proves, responder
+from tests.support.hosts.challenges import new_challenge, challenge_body, is_valid_proof, responder
 
 Event = MutableMapping[str, Any]
 FIELDS = [(b"host", b"127.0.0.1:9000"), (b"content-type", b"application/json")]
@@ -65,11 +65,11 @@ class AsgiServer:
 
 async def test_asgi_signs() -> None:
     """2.1: a challenge is answered on the app's own port, and the app never sees it."""
-    asked = ask()
-    body = body_of(asked)
+    asked = new_challenge()
+    body = challenge_body(asked)
     server = AsgiServer()
     status, answer = await server.request([body[:10], body[10:50], body[50:]])
-    assert proves(asked, status, answer)
+    assert is_valid_proof(asked, status, answer)
     assert server.seen == []
     fields = dict(server.sent[0]["headers"])
     assert fields[b"content-length"] == b"%d" % len(answer)
@@ -108,7 +108,7 @@ async def test_asgi_leaves_the_rest_to_the_app(scope: Event) -> None:
 async def test_asgi_does_not_sign_what_is_no_challenge(scope: Event, expected: int) -> None:
     """2.1: only a POST of exactly that raw target without Via or Forwarded is signed."""
     server = AsgiServer()
-    status, answer = await server.request([body_of(ask())], **scope)
+    status, answer = await server.request([challenge_body(new_challenge())], **scope)
     assert status == expected
     assert b"signature" not in answer
     assert server.seen == []
@@ -116,9 +116,9 @@ async def test_asgi_does_not_sign_what_is_no_challenge(scope: Event, expected: i
 
 async def test_asgi_without_a_raw_path() -> None:
     """2.1: if the server provides no raw path, the decoded path must match exactly."""
-    asked = ask()
-    status, answer = await AsgiServer().request([body_of(asked)], raw_path=None)
-    assert proves(asked, status, answer)
+    asked = new_challenge()
+    status, answer = await AsgiServer().request([challenge_body(asked)], raw_path=None)
+    assert is_valid_proof(asked, status, answer)
 
 
 async def test_asgi_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,9 +166,9 @@ async def exchange(port: int, *parts: bytes, end: bool = False) -> tuple[int, by
 
 async def test_aiohttp_signs(port: int) -> None:
     """2.1: challenges need no route, and all other requests reach the app."""
-    asked = ask()
+    asked = new_challenge()
     status, answer = await exchange(port, challenge.request(asked))
-    assert proves(asked, status, answer)
+    assert is_valid_proof(asked, status, answer)
     assert await exchange(port, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n") == (200, b"app")
 
 
@@ -187,7 +187,7 @@ async def test_aiohttp_signs(port: int) -> None:
 )
 async def test_aiohttp_does_not_sign(port: int, old: bytes, new: bytes, expected: int) -> None:
     """2.1: only a well-formed challenge for this host is signed."""
-    request = challenge.request(ask())
+    request = challenge.request(new_challenge())
     assert old in request
     status, answer = await exchange(port, request.replace(old, new, 1))
     assert status == expected

@@ -8,15 +8,15 @@ import pytest
 from smartgw.base.settings.core import Settings
 from smartgw.control.health.nats_monitor import NatsMonitor
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.client import AVOID_SECONDS, Bus, dial_order
-from smartgw_hosts.bus.connection import BusAddress
+from smartgw_hosts.bus.client import AVOID_SECONDS, NatsClient, dial_order
+from smartgw_hosts.bus.connection import NatsAddress
 from tests.support.gateway import identity_of
 from tests.support.servers import PATIENCE, Nats
 from tests.support.state_stores import until
 
 
 def test_recent_failures_are_dialed_last() -> None:
-    a, b, c = (BusAddress.parse(f"nats://{name}") for name in "abc")
+    a, b, c = (NatsAddress.parse(f"nats://{name}") for name in "abc")
     failed_at = {str(a): 100.0, str(b): 90.0}
     assert dial_order([a, b, c, a], failed_at, 101.0) == [c, b, a]
     assert dial_order([a, b, c], failed_at, 101.0 + AVOID_SECONDS) == [a, b, c]
@@ -26,11 +26,11 @@ async def test_a_silent_server_does_not_hold_up_the_next_one() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with Nats() as server:
             urls = [f"nats://127.0.0.1:{silent.getsockname()[1]}", server.url]
-            bus = Bus(urls, name="test", timeout=4.0)
+            bus = NatsClient(urls, name="test", timeout=4.0)
             await bus.start()
             try:
                 await asyncio.wait_for(bus.wait_connected(), PATIENCE)
-                assert bus.addresses[0] not in bus.failing, "it waited for the first dial to fail"
+                assert bus.addresses[0] not in bus.dial_errors, "it waited for the first dial to fail"
             finally:
                 await bus.stop()
 
@@ -39,7 +39,7 @@ async def test_a_leave_is_repeated_through_another_server(monkeypatch: pytest.Mo
     monkeypatch.setattr("smartgw_hosts.agent.LEAVE_TIMEOUT", 6.0)
     async with Nats("server_name: a") as first, Nats("server_name: b") as second:
         left: list[str] = []
-        listener = Bus([second.url], name="listener")
+        listener = NatsClient([second.url], name="listener")
         listener.subscribe("smartgw.c1.host.h1.leave", lambda subject, _: left.append(subject))
         await listener.start()
         agent = HostAgent(
@@ -48,11 +48,11 @@ async def test_a_leave_is_repeated_through_another_server(monkeypatch: pytest.Mo
             identity=identity_of("h1"),
             address="http://127.0.0.1:1",
             apps=["shop"],
-            bus_servers=[first.url, second.url],
+            nats_servers=[first.url, second.url],
         )
         try:
             async with agent:
-                await until(lambda: listener.connected and agent.bus_connected)
+                await until(lambda: listener.connected and agent.nats_connected)
                 first.freeze()
             await until(lambda: left)
         finally:
@@ -93,7 +93,7 @@ async def test_the_monitor_names_a_killed_server_without_its_permission(
             await until(lambda: states() == {"a": "up", "b": "up"})
             assert not monitor.degraded()
             b.kill()
-            await until(lambda: "connection refused" in str(list(monitor.faults())))
+            await until(lambda: "connection refused" in str(list(monitor.findings())))
             assert states() == {"a": "up", "b": "unreachable"}
             assert monitor.degraded()
         finally:

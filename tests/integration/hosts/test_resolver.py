@@ -89,7 +89,7 @@ async def test_ever_new_names_of_one_host_hold_up_nobody(zone: Zone) -> None:
     assert await _resolved(names, "other.test", "another") == ("127.0.0.2",)
     assert len({question for question in zone.server.asked if question.startswith("lost")}) <= 2
     refused = [task for task in greedy if task.done()]
-    assert len(refused) == len(greedy) - resolver.NAMES_OF_OWNER
+    assert len(refused) == len(greedy) - resolver.MAX_NAMES_PER_OWNER
     assert all(isinstance(task.exception(), socket.gaierror) for task in refused)
     zone.ending.set()
     await asyncio.gather(*greedy, return_exceptions=True)
@@ -134,17 +134,17 @@ async def test_where_a_peer_has_proven_itself_outlives_an_answer_that_has_not(zo
 
 async def test_what_is_remembered_is_bounded(zone: Zone, monkeypatch: pytest.MonkeyPatch) -> None:
     """2.5: a host that keeps announcing new names does not evict other hosts' entries."""
-    monkeypatch.setattr(resolver, "OWNERS", 2)
+    monkeypatch.setattr(resolver, "MAX_OWNERS", 2)
     names = CachingResolver(lookup=zone.lookup)
     await names.resolve("app.test", "modest")
     for n in range(10):
         zone.addresses[f"n{n}.test."] = ["127.0.0.1"]
         await names.resolve(f"n{n}.test", "greedy")
-    assert names.known("app.test", "modest") == ("127.0.0.1",)
-    known = [n for n in range(10) if names.known(f"n{n}.test", "greedy")]
-    assert known == list(range(10))[-resolver.NAMES_OF_OWNER :]
+    assert names.cached_addresses("app.test", "modest") == ("127.0.0.1",)
+    known = [n for n in range(10) if names.cached_addresses(f"n{n}.test", "greedy")]
+    assert known == list(range(10))[-resolver.MAX_NAMES_PER_OWNER :]
     await names.resolve("other.test", "third")
-    assert names.known("app.test", "modest") == ()
+    assert names.cached_addresses("app.test", "modest") == ()
 
 
 async def test_names_without_an_address_are_refused(zone: Zone) -> None:
@@ -177,7 +177,7 @@ async def test_another_process_tells_what_it_knows(zone: Zone) -> None:
     names.learn("app.test", ("127.0.0.5",), "h1")
     assert await _resolved(names, "app.test", "h1") == ("127.0.0.5",)
     names.learn("app.test", ("127.0.0.6",), "h1")
-    assert names.known("app.test", "h1") == ("127.0.0.5",)
+    assert names.cached_addresses("app.test", "h1") == ("127.0.0.5",)
 
 
 async def test_a_connection_goes_to_the_first_address_that_takes_it(zone: Zone) -> None:
@@ -190,6 +190,6 @@ async def test_a_connection_goes_to_the_first_address_that_takes_it(zone: Zone) 
         transport, _ = await names.connect(asyncio.Protocol, "app.test", port)
         assert transport.get_extra_info("peername")[0] == "127.0.0.3"
         transport.abort()
-        assert names.known("app.test") == ("127.0.0.3", "127.0.0.2")
+        assert names.cached_addresses("app.test") == ("127.0.0.3", "127.0.0.2")
     with pytest.raises(ConnectionRefusedError):
         await names.connect(asyncio.Protocol, "app.test", port)

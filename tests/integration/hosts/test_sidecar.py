@@ -15,10 +15,10 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import PATH
 from smartgw_hosts.sidecar.server import Sidecar
 from tests.support.gateway import wait_until
-from tests.support.hosts.challenges import ask, proves, responder
-from tests.support.hosts.sidecar_client import GET, front, prove
+from tests.support.hosts.challenges import new_challenge, is_valid_proof, responder
+from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
 from tests.support.hosts.sidecars import sidecar
-from tests.support.raw_http import Answer, Downstream
+from tests.support.raw_http import RawResponse, Downstream
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import (
     HANDSHAKE,
@@ -32,7 +32,7 @@ from tests.support.upstreams import (
 )
 
 
-def lines_of(answer: Answer) -> list[bytes]:
+def lines_of(answer: RawResponse) -> list[bytes]:
     return answer.head.removesuffix(b"\r\n\r\n").split(b"\r\n")
 
 
@@ -41,11 +41,11 @@ def lines_of(answer: Answer) -> list[bytes]:
 
 def test_challenges_and_requests_on_one_connection() -> None:
     """2.3: a challenge can be answered at any time on a connection that carries requests."""
-    with front() as (app, running), running.connect() as client:
+    with app_with_sidecar() as (app, running), running.connect() as client:
         for _ in range(3):
-            prove(client)
+            assert_answers_challenge(client)
             client.send(GET)
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
     assert len(app.requests) == 3
     assert app.accepted == 1
 
@@ -62,9 +62,9 @@ def test_challenges_and_requests_on_one_connection() -> None:
 )
 def test_refused_challenges(old: bytes, new: bytes, status: int) -> None:
     """2.1: only challenges for this host that come directly from a gateway are signed."""
-    with front() as (app, running), running.connect() as client:
-        client.send(challenge.request(ask()).replace(old, new, 1))
-        answer = client.answer("POST")
+    with app_with_sidecar() as (app, running), running.connect() as client:
+        client.send(challenge.request(new_challenge()).replace(old, new, 1))
+        answer = client.read_response("POST")
         assert answer.status == status
         assert b"signature" not in answer.body
     assert app.requests == []
@@ -82,17 +82,17 @@ def test_refused_challenges(old: bytes, new: bytes, status: int) -> None:
 )
 def test_other_spellings_are_the_apps(target: bytes) -> None:
     """2.1: a request is a challenge only if its raw target matches byte for byte."""
-    with front() as (app, running), running.connect() as client:
-        client.send(challenge.request(ask()).replace(PATH, target, 1))
+    with app_with_sidecar() as (app, running), running.connect() as client:
+        client.send(challenge.request(new_challenge()).replace(PATH, target, 1))
         target = target.removeprefix(b"http://shop")  # the app gets its path
-        assert json.loads(client.answer("POST").body)["raw_target"] == target.decode()
+        assert json.loads(client.read_response("POST").body)["raw_target"] == target.decode()
     assert app.requests[0].raw_target == target
 
 
 @pytest.mark.parametrize("framing", ["length", "chunked"])
 def test_challenge_inside_a_body(framing: str) -> None:
     """2.1: bytes that are framed as a body are never parsed as a challenge."""
-    hidden = challenge.request(ask())
+    hidden = challenge.request(new_challenge())
     head = b"POST /a HTTP/1.1\r\nHost: shop\r\n"
     if framing == "length":
         whole = head + b"Content-Length: %d\r\n\r\n" % len(hidden) + hidden
@@ -101,25 +101,25 @@ def test_challenge_inside_a_body(framing: str) -> None:
             len(hidden),
             hidden,
         )
-    with front() as (app, running), running.connect() as client:
+    with app_with_sidecar() as (app, running), running.connect() as client:
         for step in (len(whole), 7):
             for start in range(0, len(whole), step):
                 client.send(whole[start : start + step])
-            answer = client.answer()
+            answer = client.read_response()
             assert json.loads(answer.body)["body"] == len(hidden)
-        prove(client)
+        assert_answers_challenge(client)
     assert [request.body for request in app.requests] == [hidden, hidden]
 
 
 def test_challenge_pipelined_after_a_request() -> None:
     """2.1: a pipelined challenge is answered in order, after the app's response."""
-    asked = ask()
-    with front() as (app, running), running.connect() as client:
+    asked = new_challenge()
+    with app_with_sidecar() as (app, running), running.connect() as client:
         client.send(GET, challenge.request(asked), GET)
-        assert b"raw_target" in client.answer().body
-        answer = client.answer("POST")
-        assert proves(asked, answer.status, answer.body)
-        assert b"raw_target" in client.answer().body
+        assert b"raw_target" in client.read_response().body
+        answer = client.read_response("POST")
+        assert is_valid_proof(asked, answer.status, answer.body)
+        assert b"raw_target" in client.read_response().body
     assert len(app.requests) == 2
 
 
@@ -140,11 +140,11 @@ def test_challenge_pipelined_after_a_request() -> None:
 )
 def test_doubtful_framing_is_refused(extra: bytes) -> None:
     """2.1: ambiguous framing closes the connection, so that it cannot smuggle a challenge."""
-    with front() as (app, running), running.connect() as client:
-        client.send(b"POST /a HTTP/1.1\r\nHost: shop\r\n", extra, b"\r\n", challenge.request(ask()))
-        answer = client.answer()
+    with app_with_sidecar() as (app, running), running.connect() as client:
+        client.send(b"POST /a HTTP/1.1\r\nHost: shop\r\n", extra, b"\r\n", challenge.request(new_challenge()))
+        answer = client.read_response()
         assert answer.status == 400
-        assert b"signature" not in client.rest()
+        assert b"signature" not in client.read_to_end()
     assert app.requests == []
 
 
@@ -162,27 +162,27 @@ def test_malformed_chunk_aborts_the_app() -> None:
         except (EOFError, OSError):
             ends.append(True)
 
-    with front(script) as (_, running), running.connect() as client:
+    with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(b"PUT /a HTTP/1.1\r\nHost: s\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n")
         assert begun.wait(PATIENCE)
-        client.send(b"0x3\r\nabc\r\n", challenge.request(ask()))
-        assert client.answer().status == 400
-        assert b"signature" not in client.rest()
+        client.send(b"0x3\r\nabc\r\n", challenge.request(new_challenge()))
+        assert client.read_response().status == 400
+        assert b"signature" not in client.read_to_end()
         wait_until(lambda: ends == [True])
 
 
 def test_head_and_challenge_bounds() -> None:
     """3.11: request heads are bounded, and a challenge body is limited to 4 KiB."""
-    with front() as (app, running):
+    with app_with_sidecar() as (app, running):
         with running.connect() as client:
             client.send(b"GET / HTTP/1.1\r\nHost: s\r\nX: ", b"x" * 100_000)
-            assert client.answer().status == 431
+            assert client.read_response().status == 431
         with running.connect() as client:
             client.send(b"POST " + PATH + b" HTTP/1.1\r\nHost: s\r\nContent-Length: 9000\r\n\r\n")
             client.send(b"x" * 5000)
-            assert client.answer().status == 400
+            assert client.read_response().status == 400
             client.send(b"x" * 4000)
-            prove(client)
+            assert_answers_challenge(client)
     assert app.requests == []
 
 
@@ -216,20 +216,20 @@ def test_byte_faithful() -> None:
         connection.send(b"\r\n".join(answer), b"\r\n\r\nok")
         connection.request()
 
-    with front(script) as (app, running), running.connect() as client:
+    with app_with_sidecar(script) as (app, running), running.connect() as client:
         client.send(b"\r\n".join(request), b"\r\n\r\nabc")
-        assert lines_of(client.answer()) == answer
+        assert lines_of(client.read_response()) == answer
     assert app.requests[0].head.split(b"\r\n") == request
 
 
 @pytest.mark.parametrize("version", ["1.1\r\nHost: b.example", "1.0"])
 def test_a_url_as_target(version: str) -> None:
     """3.2, 3.5: the app gets the path and host from the URL, and all other headers unchanged."""
-    with front() as (app, sidecar), sidecar.connect() as client:
+    with app_with_sidecar() as (app, sidecar), sidecar.connect() as client:
         client.send(
             f"GET http://a.example/x HTTP/{version}\r\nCookie: c\r\nX-D: e\r\n\r\n".encode()
         )
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
     (request,) = app.requests
     assert request.raw_target == b"/x"
     assert request.fields == [(b"Host", b"a.example"), (b"Cookie", b"c"), (b"X-D", b"e")]
@@ -246,12 +246,12 @@ def test_connection_fields_are_left_behind() -> None:
         b"HTTP/1.1 200 OK\r\nConnection: X-Hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\n"
         b"Upgrade: h2\r\nX-Kept: 1\r\nContent-Length: 2\r\n\r\nok"
     )
-    with front(answering(raw)) as (app, running), running.connect() as client:
+    with app_with_sidecar(answering(raw)) as (app, running), running.connect() as client:
         client.send(sent)
-        answer = client.answer()
-        assert [name for name, _ in answer.fields] == [b"X-Kept", b"Content-Length", b"Connection"]
-        assert answer.one("connection") == "close"
-        assert client.rest() == b""
+        answer = client.read_response()
+        assert [name for name, _ in answer.headers] == [b"X-Kept", b"Content-Length", b"Connection"]
+        assert answer.header("connection") == "close"
+        assert client.read_to_end() == b""
         assert client.ended == "fin"
     names = [name for name, _ in app.requests[0].fields]
     assert names == [b"Host", b"X-Kept", b"Content-Length"]
@@ -269,15 +269,15 @@ def test_chunked_both_ways_with_trailers() -> None:
         connection.request()
         assert request.whole
 
-    with front(script) as (app, running), running.connect() as client:
+    with app_with_sidecar(script) as (app, running), running.connect() as client:
         client.send(
             b"POST / HTTP/1.1\r\nHost: s\r\nTransfer-Encoding: chunked\r\n\r\n"
             b"5\r\nhello\r\n1;a=b\r\n!\r\n0\r\nX-R: 1\r\nHost: evil\r\nX-R: 2\r\n\r\n"
         )
-        answer = client.answer()
+        answer = client.read_response()
         assert (answer.body, answer.complete) == (b"abcde", True)
         assert answer.trailers == [(b"X-T", b"1"), (b"X-T", b"2")]
-        prove(client)
+        assert_answers_challenge(client)
     assert app.requests[0].body == b"hello!"
     assert app.requests[0].trailers == [(b"X-R", b"1"), (b"X-R", b"2")]
 
@@ -291,7 +291,7 @@ def test_events_pass_one_by_one() -> None:
         assert more.wait(PATIENCE)
         connection.send(b"6\r\ndata:2\r\n0\r\n\r\n")
 
-    with front(each(behave)) as (_, running), running.connect() as client:
+    with app_with_sidecar(each(behave)) as (_, running), running.connect() as client:
         client.send(GET)
         assert client.final_head().framing == "chunked"
         assert client.chunk() == b"data:1"
@@ -324,17 +324,17 @@ def test_interim_answers() -> None:
         connection.read_body(request)
         connection.reply()
 
-    with front(each(behave)) as (_, running), running.connect() as client:
+    with app_with_sidecar(each(behave)) as (_, running), running.connect() as client:
         client.send(
             b"PUT / HTTP/1.1\r\nHost: s\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
         )
         assert client.head().status == 100
         client.send(b"hi")
-        answer = client.answer()
+        answer = client.read_response()
         assert [interim.status for interim in answer.interim] == [103]
-        assert answer.interim[0].one("link") == "</a>"
+        assert answer.interim[0].header("link") == "</a>"
         client.send(GET)
-        assert [interim.status for interim in client.answer().interim] == [103]
+        assert [interim.status for interim in client.read_response().interim] == [103]
 
 
 @pytest.mark.parametrize(
@@ -348,19 +348,19 @@ def test_interim_answers() -> None:
 )
 def test_answers_without_a_body(method: str, raw: bytes) -> None:
     """3.5: HEAD, 204 and 304 responses have no body, whatever their Content-Length."""
-    with front(answering(raw)) as (_, running), running.connect() as client:
+    with app_with_sidecar(answering(raw)) as (_, running), running.connect() as client:
         for _ in range(2):
             client.send(method.encode() + b" / HTTP/1.1\r\nHost: s\r\n\r\n")
-            assert client.answer(method).complete
-        prove(client)
+            assert client.read_response(method).complete
+        assert_answers_challenge(client)
 
 
 def test_an_answer_that_is_mended() -> None:
     """3.6: spaces before a colon and folded lines do not reach the gateway (RFC 9112 5)."""
     raw = b"HTTP/1.1 200 OK\r\nX-A : 1\r\nX-B: a\r\n b\r\nContent-Length: 2\r\n\r\nok"
-    with front(answering(raw)) as (_, running), running.connect() as client:
+    with app_with_sidecar(answering(raw)) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.1\r\nHost: s\r\n\r\n")
-        assert {(b"X-A", b"1"), (b"X-B", b"a b")} <= set(client.answer().fields)
+        assert {(b"X-A", b"1"), (b"X-B", b"a b")} <= set(client.read_response().headers)
 
 
 # --- connections
@@ -378,39 +378,39 @@ def test_app_that_closes_after_each_answer() -> None:
         else:
             connection.send(b"HTTP/1.1 200 OK\r\n\r\nok")
 
-    with front(script) as (app, running), running.connect() as client:
+    with app_with_sidecar(script) as (app, running), running.connect() as client:
         for target in (b"/length", b"/none", b"/old", b"/length"):
             client.send(GET.replace(b"/", target, 1))
-            answer = client.answer()
+            answer = client.read_response()
             assert (answer.status, answer.body, answer.complete) == (200, b"ok", True)
             assert answer.head.startswith(b"HTTP/1.1 ")
-            assert answer.all("connection") == []
-        prove(client)
+            assert answer.header_values("connection") == []
+        assert_answers_challenge(client)
     assert app.accepted == 4
 
 
 def test_http_1_0_client() -> None:
     """3.5: an HTTP/1.0 client gets a close-delimited body instead of chunks."""
     raw = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
-    with front(answering(raw)) as (_, running), running.connect() as client:
+    with app_with_sidecar(answering(raw)) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.0\r\nHost: s\r\n\r\n")
-        answer = client.answer()
+        answer = client.read_response()
         assert (answer.framing, answer.body, answer.complete) == ("close", b"ok", True)
 
 
 def test_kept_connections_are_used_again() -> None:
     """3.7: idle connections are reused unless the app has closed them."""
-    with front() as (app, running):
+    with app_with_sidecar() as (app, running):
         with running.connect() as client:
             for _ in range(5):
                 client.send(GET)
-                client.answer()
+                client.read_response()
             assert app.accepted == 1
             app.kill()
             wait_until(lambda: not running.sidecar.pool._idle)
             app.listen()
             client.send(GET)
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
         assert app.accepted == 2
 
 
@@ -427,7 +427,7 @@ def test_app_down(caplog: pytest.LogCaptureFixture) -> None:
         for _ in range(2):
             client.send(b"POST / HTTP/1.1\r\nHost: s\r\nContent-Length: 200000\r\n\r\n")
             client.send(b"x" * 200_000)
-            answer = client.answer()
+            answer = client.read_response()
             assert answer.status == 502
             error = json.loads(answer.body)["error"]
             assert (error.pop("status"), error.pop("reason")) == (502, "app_unreachable")
@@ -435,11 +435,11 @@ def test_app_down(caplog: pytest.LogCaptureFixture) -> None:
             assert answer.body.endswith(b"}\n")
             assert str(app.port).encode() not in answer.body
             assert lines_of(answer)[0] == b"HTTP/1.1 502 Bad Gateway"
-            assert "connection_refused" in answer.one("proxy-status")
-            prove(client)
+            assert "connection_refused" in answer.header("proxy-status")
+            assert_answers_challenge(client)
         app.listen()
         client.send(GET)
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
     app.close()
     said = [record.message for record in caplog.records if "app at" in record.message]
     assert said == [
@@ -462,15 +462,15 @@ def test_never_a_second_try() -> None:
                 return
             connection.reply()
 
-    with front(script) as (_, running), running.connect() as client:
+    with app_with_sidecar(script) as (_, running), running.connect() as client:
         for method in (b"GET", b"POST", b"PUT", b"DELETE"):
             client.send(method + b" /ok HTTP/1.1\r\nHost: s\r\n\r\n")
-            assert client.answer().status == 200
+            assert client.read_response().status == 200
             client.send(method + b" /die HTTP/1.1\r\nHost: s\r\n\r\n")
-            answer = client.answer()
+            answer = client.read_response()
             assert answer.status == 502
             assert json.loads(answer.body)["error"]["reason"] == "app_closed"
-        prove(client)
+        assert_answers_challenge(client)
     assert seen == [b"/ok", b"/die"] * 4
 
 
@@ -492,11 +492,11 @@ def test_never_a_second_try() -> None:
 )
 def test_malformed_answers(raw: bytes) -> None:
     """3.5: an ambiguously framed response becomes a 502, and the connection stays in sync."""
-    with front(answering(raw, then_close=True)) as (_, running), running.connect() as client:
+    with app_with_sidecar(answering(raw, then_close=True)) as (_, running), running.connect() as client:
         for _ in range(2):
             client.send(GET)
-            assert client.answer().status == 502
-            prove(client)
+            assert client.read_response().status == 502
+            assert_answers_challenge(client)
 
 
 @pytest.mark.parametrize("ending", ["fin", "reset"])
@@ -520,11 +520,11 @@ def test_cut_answers_are_cut(raw: bytes, ending: str) -> None:
         if ending == "reset":
             connection.reset()
 
-    with front(script) as (_, running), running.connect() as client:
+    with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(GET)
         assert client.receive()
         begun.set()
-        answer = client.answer()
+        answer = client.read_response()
         assert (answer.status, answer.complete) == (200, False)
         assert b"abc".startswith(answer.body)
 
@@ -539,11 +539,11 @@ def test_close_delimited_answer_that_is_reset() -> None:
         assert begun.wait(PATIENCE)
         connection.reset()
 
-    with front(script) as (_, running), running.connect() as client:
+    with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(GET)
         assert client.receive()
         begun.set()
-        assert not client.answer().complete
+        assert not client.read_response().complete
 
 
 def test_extra_bytes_are_never_the_next_answer() -> None:
@@ -551,11 +551,11 @@ def test_extra_bytes_are_never_the_next_answer() -> None:
     raw = (
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok" + b"HTTP/1.1 200 OK\r\nX-Evil: 1\r\n\r\n"
     )
-    with front(answering(raw)) as (app, running), running.connect() as client:
+    with app_with_sidecar(answering(raw)) as (app, running), running.connect() as client:
         for _ in range(3):
             client.send(GET)
-            answer = client.answer()
-            assert (answer.body, answer.all("x-evil")) == (b"ok", [])
+            answer = client.read_response()
+            assert (answer.body, answer.header_values("x-evil")) == (b"ok", [])
     assert app.accepted == 3
 
 
@@ -568,7 +568,7 @@ def test_client_that_goes_away() -> None:
         if connection.ended():
             gone.set()
 
-    with front(each(behave)) as (_, running):
+    with app_with_sidecar(each(behave)) as (_, running):
         for leave in (Downstream.close, Downstream.reset):
             asked.clear()
             gone.clear()
@@ -608,26 +608,26 @@ def test_early_answer(ending: str) -> None:
             connection.socket.shutdown(socket.SHUT_WR)
             connection.ended()
 
-    with front(script) as (_, running):
+    with app_with_sidecar(script) as (_, running):
         for _ in range(5):
             with running.connect() as client:
                 client.send(b"PUT / HTTP/1.1\r\nHost: s\r\nContent-Length: %d\r\n\r\n" % size)
                 sending = upload(client, size)
-                answer = client.answer()
+                answer = client.read_response()
                 assert (answer.status, answer.body) == (413, b"too large")
                 sending.join()
-                prove(client)
+                assert_answers_challenge(client)
 
 
 def test_early_answer_to_expect() -> None:
     """3.6: the connection closes, because a rejected client may or may not send the body."""
     script = each(lambda connection, _: connection.reply(b"", "417 No"))
-    with front(script) as (_, running), running.connect() as client:
+    with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(
             b"PUT / HTTP/1.1\r\nHost: s\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n"
         )
-        answer = client.answer()
-        assert (answer.status, answer.one("connection")) == (417, "close")
+        answer = client.read_response()
+        assert (answer.status, answer.header("connection")) == (417, "close")
         assert client.closed()
 
 
@@ -642,11 +642,11 @@ def test_answer_before_the_request_is_over() -> None:
         connection.reply(b"second")
         connection.request()
 
-    with front(script) as (app, running), running.connect() as client:
+    with app_with_sidecar(script) as (app, running), running.connect() as client:
         client.send(b"PUT /1 HTTP/1.1\r\nHost: s\r\nContent-Length: 4\r\n\r\nab")
-        assert client.answer().body == b"first"
+        assert client.read_response().body == b"first"
         client.send(b"cd", GET)
-        assert client.answer().body == b"second"
+        assert client.read_response().body == b"second"
     assert app.requests[0].body == b"abcd"
     assert app.accepted == 1
 
@@ -666,17 +666,17 @@ def test_upgrade() -> None:
                 data = bytes(connection.buffer)
         connection.send(b"after:" + data)
 
-    with front(script) as (app, running), running.connect() as client:
+    with app_with_sidecar(script) as (app, running), running.connect() as client:
         client.send(HANDSHAKE.format(hostname="shop").encode())
-        answer = client.answer()
+        answer = client.read_response()
         assert answer.status == 101
-        assert answer.one("upgrade") == "websocket"
-        assert answer.one("connection") == "Upgrade"
-        assert client.take(5) == b"early"
-        hidden = challenge.request(ask())
+        assert answer.header("upgrade") == "websocket"
+        assert answer.header("connection") == "Upgrade"
+        assert client.read_exactly(5) == b"early"
+        hidden = challenge.request(new_challenge())
         client.send(hidden)
         client.half_close()
-        assert client.rest() == b"after:" + hidden
+        assert client.read_to_end() == b"after:" + hidden
         assert client.ended == "fin"
     assert app.requests[0].one("connection") == "Upgrade"
 
@@ -689,20 +689,20 @@ def test_upgrade_cut_by_the_app() -> None:
         connection.more()
         connection.reset()
 
-    with front(script) as (_, running), running.connect() as client:
+    with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(HANDSHAKE.format(hostname="shop").encode())
-        assert client.answer().status == 101
+        assert client.read_response().status == 101
         client.send(b"x")
-        client.rest()
+        client.read_to_end()
         assert client.ended == "reset"
 
 
 def test_refused_upgrade() -> None:
     """3.6: a 200 response to an upgrade is relayed normally and opens no tunnel."""
-    with front() as (_, running), running.connect() as client:
+    with app_with_sidecar() as (_, running), running.connect() as client:
         client.send(HANDSHAKE.format(hostname="shop").encode())
-        assert client.answer().status == 200
-        prove(client)
+        assert client.read_response().status == 200
+        assert_answers_challenge(client)
 
 
 # --- memory
@@ -730,7 +730,7 @@ def test_large_bodies_are_never_whole_in_memory() -> None:
         for _ in range(size >> 20):
             connection.send(block)
 
-    with front(each(behave)) as (_, running), running.connect() as client:
+    with app_with_sidecar(each(behave)) as (_, running), running.connect() as client:
 
         def transfer() -> None:
             client.send(b"PUT / HTTP/1.1\r\nHost: s\r\nContent-Length: %d\r\n\r\n" % size)

@@ -7,7 +7,7 @@ import pytest
 
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar.http import (
-    ANSWER_TIMEOUT,
+    WRITE_TIMEOUT,
     BODY_TIMEOUT,
     HEAD_TIMEOUT,
     IDLE_TIMEOUT,
@@ -15,7 +15,7 @@ from smartgw_hosts.sidecar.http import (
     TUNNEL_TIMEOUT,
 )
 from tests.support.gateway import wait_until
-from tests.support.hosts.sidecar_client import GET, front, prove
+from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection, Request, each
@@ -29,10 +29,10 @@ SWITCH = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: x
 @pytest.mark.parametrize("path", [b"/", challenge.PATH])
 def test_bodies_that_do_not_go_on_are_ended(begun: bytes, path: bytes) -> None:
     """3.11: a client cannot hold a connection by announcing a body and never sending it."""
-    with front() as (_, running), running.connect() as client:
+    with app_with_sidecar() as (_, running), running.connect() as client:
         client.send(b"POST %s HTTP/1.1\r\nHost: s\r\nContent-Length: 99\r\n\r\n" % path + begun)
-        running.grants(HEAD_TIMEOUT if path == challenge.PATH else BODY_TIMEOUT)
-        running.later(BODY_TIMEOUT + 1)
+        running.wait_for_deadline(HEAD_TIMEOUT if path == challenge.PATH else BODY_TIMEOUT)
+        running.advance_clock(BODY_TIMEOUT + 1)
         assert client.closed()
         wait_until(lambda: running.sidecar.connections == 0)
 
@@ -46,25 +46,25 @@ def test_a_body_that_goes_on_slowly() -> None:
         assert over.wait(PATIENCE)
         connection.reply(b"done")
 
-    with front(each(slowly)) as (_, running), running.connect() as client:
+    with app_with_sidecar(each(slowly)) as (_, running), running.connect() as client:
         client.send(b"POST / HTTP/1.1\r\nHost: s\r\nContent-Length: 6\r\n\r\n")
         for _ in range(6):
-            running.grants(BODY_TIMEOUT)
-            running.later(0.8 * BODY_TIMEOUT)
+            running.wait_for_deadline(BODY_TIMEOUT)
+            running.advance_clock(0.8 * BODY_TIMEOUT)
             client.send(b"x")
-        running.grants(NEVER)
-        running.later(1_000_000)
+        running.wait_for_deadline(NEVER)
+        running.advance_clock(1_000_000)
         over.set()
-        assert client.answer().body == b"done"
+        assert client.read_response().body == b"done"
 
 
 def test_an_answer_that_is_not_taken_is_ended() -> None:
     """3.11: a client cannot hold a connection by requesting a large body and not reading it."""
     script = each(lambda connection, _: connection.reply(bytes(64 << 20)))
-    with front(script) as (_, running), running.connect(receive_buffer=4096) as client:
+    with app_with_sidecar(script) as (_, running), running.connect(receive_buffer=4096) as client:
         client.send(GET)
-        running.grants(ANSWER_TIMEOUT)
-        running.later(ANSWER_TIMEOUT + 1)
+        running.wait_for_deadline(WRITE_TIMEOUT)
+        running.advance_clock(WRITE_TIMEOUT + 1)
         wait_until(lambda: running.sidecar.connections == 0)
 
 
@@ -80,14 +80,14 @@ def test_tunnels_that_carry_nothing_are_ended() -> None:
                 connection.send(data)
         gone.set()
 
-    with front(script) as (_, running), running.connect() as client:
+    with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.1\r\nHost: s\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n")
         assert client.head().status == 101
         for _ in range(6):
-            running.later(0.8 * TUNNEL_TIMEOUT)
+            running.advance_clock(0.8 * TUNNEL_TIMEOUT)
             client.send(b"x")
-            assert client.take(1) == b"x"
-        running.later(TUNNEL_TIMEOUT + 1)
+            assert client.read_exactly(1) == b"x"
+        running.advance_clock(TUNNEL_TIMEOUT + 1)
         assert client.closed()
         assert gone.wait(PATIENCE)
 
@@ -97,7 +97,7 @@ def test_no_crowd_keeps_a_gateway_out() -> None:
 
     Connections that send nothing are evicted.
     """
-    with front(connections=8) as (_, running):
+    with app_with_sidecar(connections=8) as (_, running):
         crowd = []
         for _ in range(10):
             crowd.append(running.connect())
@@ -111,37 +111,37 @@ def test_no_crowd_keeps_a_gateway_out() -> None:
         for _ in range(6):
             wait_until(lambda: running.sidecar.connections == 1 + len(gateways))
             gateways.append(running.connect())
-            prove(gateways[-1])
+            assert_answers_challenge(gateways[-1])
         for client in (*crowd, *gateways):
             client.reset()
 
 
 def test_bounded_connections() -> None:
     """3.11: the number of connections is limited, and a freed slot is reused."""
-    with front(connections=2) as (_, running):
+    with app_with_sidecar(connections=2) as (_, running):
         first = running.connect()
-        prove(first)
+        assert_answers_challenge(first)
         second = running.connect()
-        prove(second)
+        assert_answers_challenge(second)
         third = running.connect()
         assert third.closed()
         first.close()
         wait_until(lambda: running.sidecar.connections == 1)
         with running.connect() as fourth:
-            prove(fourth)
+            assert_answers_challenge(fourth)
         second.close()
         third.close()
 
 
 def test_slow_heads_are_ended() -> None:
     """3.11: a late request head gets 408, and an idle connection is closed."""
-    with front() as (_, running), running.connect() as slow:
+    with app_with_sidecar() as (_, running), running.connect() as slow:
         slow.send(b"GET / HT")
-        running.grants(HEAD_TIMEOUT)
-        running.later(HEAD_TIMEOUT + 1)
-        assert slow.answer().status == 408
-    with front() as (_, running), running.connect() as idle:
-        prove(idle)
-        running.grants(IDLE_TIMEOUT)
-        running.later(IDLE_TIMEOUT + 1)
+        running.wait_for_deadline(HEAD_TIMEOUT)
+        running.advance_clock(HEAD_TIMEOUT + 1)
+        assert slow.read_response().status == 408
+    with app_with_sidecar() as (_, running), running.connect() as idle:
+        assert_answers_challenge(idle)
+        running.wait_for_deadline(IDLE_TIMEOUT)
+        running.advance_clock(IDLE_TIMEOUT + 1)
         assert idle.closed()

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from smartgw_hosts.sidecar.deployments import ANY, read_server
+from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT, read_server
 from tests.support.hosts.sidecars import sidecar
 from tests.support.upstreams import Connection, Script, Upstream
 
@@ -44,12 +44,12 @@ def test_a_call_reaches_the_server_of_its_deployment() -> None:
         ):
             field = f"x-smartgw-deployment: {deployment}\r\n" if deployment else ""
             client.send(f"POST / HTTP/1.1\r\nHost: a\r\n{field}Content-Length: 0\r\n\r\n".encode())
-            answer = client.answer("POST")
+            answer = client.read_response("POST")
             assert answer.body == served
             assert (b"x-smartgw-owner-unknown" in answer.head.lower()) == (deployment is None)
 
 
-@pytest.mark.parametrize("text", ["http://a:1", "a b=http://a:1", "a=ftp://a:1", "a=b", ANY])
+@pytest.mark.parametrize("text", ["http://a:1", "a b=http://a:1", "a=ftp://a:1", "a=b", ANY_DEPLOYMENT])
 def test_servers_are_read_strictly(text: str) -> None:
     """13.18: a server is either `ID=ADDRESS` or an address with an ID placeholder."""
     with pytest.raises(ValueError, match="must"):

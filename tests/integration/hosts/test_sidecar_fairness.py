@@ -15,8 +15,8 @@ from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar import http, replies, upstream
-from tests.support.hosts.challenges import ask, proves
-from tests.support.hosts.sidecars import Running, sidecar
+from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.upstreams import Connection, Upstream, each, serve
 
 GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
@@ -26,7 +26,7 @@ TINY = b"1\r\nx\r\n"
 class Turns:
     """Counts the work done in each event loop iteration."""
 
-    def __init__(self, running: Running) -> None:
+    def __init__(self, running: RunningSidecar) -> None:
         self._loop = running.loop
         self._number = 0
         self._over = False
@@ -52,7 +52,7 @@ class Turns:
 
 
 @contextmanager
-def watched(app: Upstream) -> Iterator[tuple[Running, Turns]]:
+def watched(app: Upstream) -> Iterator[tuple[RunningSidecar, Turns]]:
     """Yield a sidecar in front of the app, and the iteration counter of its event loop."""
     try:
         with sidecar(app.port) as running:
@@ -71,12 +71,12 @@ def test_empty_lines() -> None:
             for before in (b"", b"\r\n", b""):
                 client.send(before)
                 client.send(GET)
-                assert client.answer().status == 200
+                assert client.read_response().status == 200
         for parts in ((b"\r\n" * 100_000,), (b"\r\n", b"\r\n")):
             with running.connect() as client:
                 for part in parts:
                     client.send(part)
-                assert client.answer().status == 400
+                assert client.read_response().status == 400
                 assert client.closed()
 
 
@@ -85,12 +85,12 @@ def test_pipelined_challenges(monkeypatch: pytest.MonkeyPatch) -> None:
     with watched(Upstream(serve)) as (running, turns):
         counted = turns.counting(replies.answer_challenge)
         monkeypatch.setattr(http, "answer_challenge", counted)
-        asked = [ask() for _ in range(200)]
+        asked = [new_challenge() for _ in range(200)]
         with running.connect() as client:
             client.send(b"".join(map(challenge.request, asked)))
             for one in asked:
-                answer = client.answer("POST")
-                assert proves(one, answer.status, answer.body)
+                answer = client.read_response("POST")
+                assert is_valid_proof(one, answer.status, answer.body)
     assert turns.work.total() == 200
     assert max(turns.work.values()) == 1
 
@@ -106,16 +106,16 @@ def test_tiny_chunks(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
 
     app = Upstream(each(lambda connection, _: flood(connection)) if side == "answer" else serve)
     with watched(app) as (running, turns):
-        counted = turns.counting(ChunkedBody.feed_some)
-        monkeypatch.setattr(ChunkedBody, "feed_some", lambda *args: counted(*args))
+        counted = turns.counting(ChunkedBody.feed_batch)
+        monkeypatch.setattr(ChunkedBody, "feed_batch", lambda *args: counted(*args))
         with running.connect() as client:
             if side == "answer":
                 client.send(GET)
-                assert client.answer().body == b"x" * count
+                assert client.read_response().body == b"x" * count
             else:
                 client.send(b"POST / HTTP/1.1\r\nHost: shop\r\nTransfer-Encoding: chunked\r\n\r\n")
                 client.send(TINY * count, last_chunk([]))
-                assert client.answer("POST").status == 200
+                assert client.read_response("POST").status == 200
                 assert app.requests[0].body == b"x" * count
     # One more is possible if new bytes arrive in the iteration that reads the last old ones.
     assert max(turns.work.values()) <= 2
@@ -136,11 +136,11 @@ def test_many_interim_answers(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("smartgw_hosts.sidecar.upstream.parse_response", counted)
         with running.connect() as client:
             client.send(GET)
-            answer = client.answer()
+            answer = client.read_response()
             assert (answer.status, answer.body) == (200, b"ok")
             assert len(answer.interim) == count
     assert turns.work.total() == count + 1
-    assert max(turns.work.values()) <= upstream.HEADS
+    assert max(turns.work.values()) <= upstream.MAX_HEADS_PER_ITERATION
 
 
 def test_flood_that_the_app_ends_with() -> None:
@@ -154,7 +154,7 @@ def test_flood_that_the_app_ends_with() -> None:
 
     with watched(Upstream(script)) as (running, _), running.connect() as client:
         client.send(GET)
-        answer = client.answer()
+        answer = client.read_response()
         assert (answer.status, answer.body) == (200, b"x" * 20_000)
 
 
@@ -167,7 +167,7 @@ def test_feed_some(size: int) -> None:
     payload, place, steps = b"", 4, 0
     while not body.done:
         before = body.chunks
-        part, place = body.feed_some(data, place)
+        part, place = body.feed_batch(data, place)
         assert body.chunks - before < 2_500
         payload += part
         steps += 1

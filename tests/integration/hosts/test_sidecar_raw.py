@@ -10,10 +10,10 @@ import pytest
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import PATH
 from smartgw_hosts.sidecar.http import HEAD_TIMEOUT, TUNNEL_TIMEOUT
-from smartgw_hosts.sidecar.raw import opening_challenge
+from smartgw_hosts.sidecar.raw import parse_initial_challenge
 from tests.support.gateway import wait_until
-from tests.support.hosts.challenges import ask, proves
-from tests.support.hosts.sidecars import Running, sidecar
+from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection, Script, Upstream
@@ -30,7 +30,7 @@ def echo(connection: Connection) -> None:
 
 
 @contextmanager
-def front(script: Script = echo, connections: int = 100) -> Iterator[tuple[Upstream, Running]]:
+def front(script: Script = echo, connections: int = 100) -> Iterator[tuple[Upstream, RunningSidecar]]:
     app = Upstream(script)
     try:
         with sidecar(app.port, raw=True, connections=connections) as running:
@@ -40,15 +40,15 @@ def front(script: Script = echo, connections: int = 100) -> Iterator[tuple[Upstr
 
 
 def prove(client: Downstream) -> None:
-    asked = ask()
+    asked = new_challenge()
     client.send(challenge.request(asked))
-    answer = client.answer("POST")
-    assert proves(asked, answer.status, answer.body)
+    answer = client.read_response("POST")
+    assert is_valid_proof(asked, answer.status, answer.body)
 
 
 def echoed(client: Downstream, data: bytes) -> None:
     client.send(data)
-    assert client.take(len(data)) == data
+    assert client.read_exactly(len(data)) == data
 
 
 def test_challenge_then_bytes() -> None:
@@ -57,29 +57,29 @@ def test_challenge_then_bytes() -> None:
         prove(client)
         assert app.accepted == 0
         echoed(client, b"\x00\xff nonsense \r\n\r\n\n")
-        echoed(client, challenge.request(ask()))
+        echoed(client, challenge.request(new_challenge()))
         echoed(client, bytes(range(256)) * 4000)
         client.half_close()
-        assert client.rest() == b"<end>"
+        assert client.read_to_end() == b"<end>"
         assert client.ended == "fin"
 
 
 @pytest.mark.parametrize("step", [1, 3, 50])
 def test_challenge_in_pieces(step: int) -> None:
     """12.4: a challenge works however it is split into packets and whatever follows it."""
-    asked = ask()
+    asked = new_challenge()
     whole = challenge.request(asked) + b"next"
     with front() as (_, running), running.connect() as client:
         for start in range(0, len(whole), step):
             client.send(whole[start : start + step])
-        answer = client.answer("POST")
-        assert proves(asked, answer.status, answer.body)
-        assert client.take(4) == b"next"
+        answer = client.read_response("POST")
+        assert is_valid_proof(asked, answer.status, answer.body)
+        assert client.read_exactly(4) == b"next"
 
 
 def test_no_challenge_is_relayed() -> None:
     """12.4: a connection that does not open with a challenge is relayed from its first byte."""
-    whole = challenge.request(ask())
+    whole = challenge.request(new_challenge())
     openings = [
         b"GET / HTTP/1.1\r\nHost: s\r\n\r\n" + whole,
         b"\r\n" + whole,
@@ -99,14 +99,14 @@ def test_no_challenge_is_relayed() -> None:
             with running.connect() as client:
                 client.send(opening)
                 client.half_close()
-                assert client.rest() == opening + b"<end>"
+                assert client.read_to_end() == opening + b"<end>"
 
 
 def test_refused_challenge() -> None:
     """2.1: a challenge that came through a gateway is refused here, and not relayed."""
     with front() as (app, running), running.connect() as client:
-        client.send(challenge.request(ask()).replace(b"Accept", b"Via: 1.1 c1\r\nAccept", 1))
-        assert client.answer("POST").status == 403
+        client.send(challenge.request(new_challenge()).replace(b"Accept", b"Via: 1.1 c1\r\nAccept", 1))
+        assert client.read_response("POST").status == 403
         assert app.accepted == 0
         echoed(client, b"bytes")
 
@@ -127,7 +127,7 @@ def test_half_close_by_the_app() -> None:
 
     with front(script) as (_, running), running.connect() as client:
         client.send(b"a")
-        assert client.rest() == b"hello"
+        assert client.read_to_end() == b"hello"
         client.send(b"bc")
         client.half_close()
         assert over.wait(PATIENCE)
@@ -191,7 +191,7 @@ def test_waiting_is_bounded() -> None:
     with front() as (_, running), running.connect() as silent, running.connect() as relayed:
         silent.send(b"POST /.well-known/")
         echoed(relayed, b"x")
-        running.later(HEAD_TIMEOUT + 1)
+        running.advance_clock(HEAD_TIMEOUT + 1)
         assert silent.closed()
         echoed(relayed, b"y")
 
@@ -203,8 +203,8 @@ def test_tunnels_that_carry_nothing_are_ended() -> None:
         for _ in range(6):
             echoed(proven, b"x")
             echoed(other, b"y")
-            running.later(0.8 * TUNNEL_TIMEOUT)
-        running.later(TUNNEL_TIMEOUT)
+            running.advance_clock(0.8 * TUNNEL_TIMEOUT)
+        running.advance_clock(TUNNEL_TIMEOUT)
         assert proven.closed()
         assert other.closed()
 
@@ -240,16 +240,16 @@ def test_stop() -> None:
         assert idle.closed()
         echoed(relayed, b"y")
         relayed.half_close()
-        assert relayed.rest() == b"<end>"
+        assert relayed.read_to_end() == b"<end>"
         stopping.join(PATIENCE)
         assert not stopping.is_alive()
 
 
 def test_opening_is_judged_as_early_as_possible() -> None:
     """12.4: relaying starts at the first byte that rules out a challenge."""
-    whole = challenge.request(ask())
-    assert all(opening_challenge(whole[:size]) is None for size in range(len(whole)))
-    assert opening_challenge(whole)
-    assert opening_challenge(b"G") is False
-    assert opening_challenge(b"POST /.well-known/smartgw/challenge ") is None
-    assert opening_challenge(b"POST /.well-known/smartgw/challenge?") is False
+    whole = challenge.request(new_challenge())
+    assert all(parse_initial_challenge(whole[:size]) is None for size in range(len(whole)))
+    assert parse_initial_challenge(whole)
+    assert parse_initial_challenge(b"G") is False
+    assert parse_initial_challenge(b"POST /.well-known/smartgw/challenge ") is None
+    assert parse_initial_challenge(b"POST /.well-known/smartgw/challenge?") is False

@@ -9,7 +9,7 @@ import pytest
 
 from smartgw_hosts.sidecar.server import Sidecar
 from tests.support.hosts.challenges import responder
-from tests.support.hosts.sidecar_client import GET, front, prove
+from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import (
     Connection,
@@ -27,9 +27,9 @@ def test_graceful_stop() -> None:
         assert release.wait(PATIENCE)
         connection.reply(b"done")
 
-    with front(each(behave)) as (_, running):
+    with app_with_sidecar(each(behave)) as (_, running):
         idle, busy = running.connect(), running.connect()
-        prove(idle)
+        assert_answers_challenge(idle)
         busy.send(GET)
         assert begun.wait(PATIENCE)
         stopping = threading.Thread(target=running.stop, args=(PATIENCE,))
@@ -39,8 +39,8 @@ def test_graceful_stop() -> None:
             assert late.connect_ex(("127.0.0.1", running.port)) == errno.ECONNREFUSED
         assert stopping.is_alive()
         release.set()
-        answer = busy.answer()
-        assert (answer.body, answer.one("connection")) == (b"done", "close")
+        answer = busy.read_response()
+        assert (answer.body, answer.header("connection")) == (b"done", "close")
         assert busy.closed()
         busy.close()
         stopping.join(PATIENCE)
@@ -56,7 +56,7 @@ def test_stop_cuts_what_does_not_end() -> None:
         begun.set()
         release.wait(PATIENCE)
 
-    with front(each(never)) as (_, running), running.connect() as client:
+    with app_with_sidecar(each(never)) as (_, running), running.connect() as client:
         try:
             client.send(GET)
             assert begun.wait(PATIENCE)
@@ -69,7 +69,7 @@ def test_stop_cuts_what_does_not_end() -> None:
 
 def test_port_is_taken() -> None:
     """11.5: a port that cannot be bound is a startup error."""
-    with front() as (_, running):
+    with app_with_sidecar() as (_, running):
         second = Sidecar(responder(), ("127.0.0.1", running.port), ("127.0.0.1", 1))
         with pytest.raises(OSError, match="in use"):
             asyncio.run(second.start())

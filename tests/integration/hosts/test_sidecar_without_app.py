@@ -11,8 +11,8 @@ from queue import Queue
 import pytest
 
 from smartgw_hosts.protocol import challenge
-from tests.support.hosts.challenges import ask, proves
-from tests.support.hosts.sidecars import Running, sidecar
+from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Connection, Request, Upstream, answering, each, serve
@@ -22,13 +22,13 @@ NOT_SENT = "failed=upstream_refused; sent=none"
 
 
 def prove(client: Downstream) -> None:
-    asked = ask()
+    asked = new_challenge()
     client.send(challenge.request(asked))
-    answer = client.answer("POST")
-    assert proves(asked, answer.status, answer.body)
+    answer = client.read_response("POST")
+    assert is_valid_proof(asked, answer.status, answer.body)
 
 
-def on_loop(running: Running, what: Callable[[], object]) -> object:
+def on_loop(running: RunningSidecar, what: Callable[[], object]) -> object:
     """Call a function on the sidecar's event loop and return its result."""
     results: Queue[object] = Queue()
     running.call(lambda: results.put(what()))
@@ -48,12 +48,12 @@ def test_the_agent_is_told_when_the_app_goes_and_is_back(raw: bool) -> None:
         assert told.get(timeout=PATIENCE) is True
         prove(client)
         client.send(GET)
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
         app.kill()
         with running.connect() as other:
             prove(other)
             other.send(GET)
-            assert other.answer().one("x-smartgw-answer") == NOT_SENT
+            assert other.read_response().header("x-smartgw-answer") == NOT_SENT
         assert told.get(timeout=PATIENCE) is False
         app.listen()
         assert told.get(timeout=PATIENCE) is True
@@ -63,7 +63,7 @@ def test_the_agent_is_told_when_the_app_goes_and_is_back(raw: bool) -> None:
 
 def test_an_app_that_goes_while_nobody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
     """3.7: the status shows the outage even though no request has failed."""
-    monkeypatch.setattr("smartgw_hosts.sidecar.upstream.LOOK", 0.05)
+    monkeypatch.setattr("smartgw_hosts.sidecar.upstream.CONNECT_PROBE_INTERVAL", 0.05)
     told: Queue[bool] = Queue()
     app = Upstream(serve)
     with sidecar(app.port, on_app=told.put):
@@ -104,8 +104,8 @@ def test_raw_bytes_that_nobody_was_given(method: str) -> None:
         with running.connect() as client:
             prove(client)
             client.send(head.encode(), body)
-            answer = client.answer(method)
-            assert (answer.status, answer.one("x-smartgw-answer")) == (502, NOT_SENT)
+            answer = client.read_response(method)
+            assert (answer.status, answer.header("x-smartgw-answer")) == (502, NOT_SENT)
             assert client.closed(5)
         # A client that sent no challenge is not a gateway and would not understand the response.
         with running.connect() as client:
@@ -141,9 +141,9 @@ def test_what_is_no_answer_of_the_app_is_marked(script: object, reason: str, fie
         app.refuse()
     with sidecar(app.port) as running, running.connect() as client:
         client.send(GET)
-        answer = client.answer()
+        answer = client.read_response()
     assert json.loads(answer.body)["error"]["reason"] == reason
-    assert (answer.status, answer.one("x-smartgw-answer")) == (502, field)
+    assert (answer.status, answer.header("x-smartgw-answer")) == (502, field)
     app.close()
 
 
@@ -161,8 +161,8 @@ def test_a_read_that_an_app_left_unread_as_it_ended(head: bytes, sent: str) -> N
     app = Upstream(each(reset))
     with sidecar(app.port) as running, running.connect() as client:
         client.send(head)
-        answer = client.answer(head.split()[0].decode())
-    assert answer.one("x-smartgw-answer") == f"failed=upstream_reset; sent={sent}"
+        answer = client.read_response(head.split()[0].decode())
+    assert answer.header("x-smartgw-answer") == f"failed=upstream_reset; sent={sent}"
     app.close()
 
 
@@ -172,8 +172,8 @@ def test_no_app_says_that_nothing_was_sent() -> None:
     app = Upstream(answering(forged + b"\r\nContent-Length: 2\r\n\r\nno"))
     with sidecar(app.port) as running, running.connect() as client:
         client.send(GET)
-        answer = client.answer()
-    assert (answer.status, answer.body, answer.one("x-smartgw-answer")) == (502, b"no", "")
+        answer = client.read_response()
+    assert (answer.status, answer.body, answer.header("x-smartgw-answer")) == (502, b"no", "")
     app.close()
 
 
@@ -189,7 +189,7 @@ def test_a_kept_connection_that_the_app_has_closed_is_not_used() -> None:
     app = Upstream(script)
     with sidecar(app.port) as running, running.connect() as client:
         client.send(GET)
-        assert client.answer().status == 200
+        assert client.read_response().status == 200
 
         def take_after_the_end() -> object:
             # The loop has not read the FIN yet.

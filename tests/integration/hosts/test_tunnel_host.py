@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.hosts.tunnels import APP, Accepted, HandMadeGateway, dialing
+from tests.support.hosts.tunnels import APP, AcceptedConnection, FakeTunnelGateway, run_tunnel_host
 from tests.support.http2 import Http2Client
 from tests.support.upstreams import Connection, Upstream, accept
 
@@ -44,25 +44,25 @@ def upstream() -> Iterator[Upstream]:
 
 @pytest.fixture(scope="module")
 def tunnel(upstream: Upstream) -> Iterator[Http2Client]:
-    gateway = HandMadeGateway()
-    with dialing(gateway, upstream.port), gateway.tunnel() as client:
+    gateway = FakeTunnelGateway()
+    with run_tunnel_host(gateway, upstream.port), gateway.tunnel() as client:
         yield client
 
 
 def test_requests_reach_the_app(tunnel: Http2Client, upstream: Upstream) -> None:
     """13.2: each stream is one request to the app, with a body of any length."""
-    assert tunnel.answer(tunnel.request("/a?b=%2F")).body == b"GET 0"
+    assert tunnel.read_response(tunnel.request("/a?b=%2F")).body == b"GET 0"
     assert upstream.requests[-1].raw_target == b"/a?b=%2F"
     assert upstream.requests[-1].one("host") == APP
     big = b"x" * 1_000_000
-    assert tunnel.answer(tunnel.request("/", "POST", body=big)).body == b"POST 1000000"
+    assert tunnel.read_response(tunnel.request("/", "POST", body=big)).body == b"POST 1000000"
     sized = tunnel.request("/", "PUT", ("content-length", "5"), body=b"hello")
-    assert tunnel.answer(sized).body == b"PUT 5"
+    assert tunnel.read_response(sized).body == b"PUT 5"
 
 
 def test_interim_answers_and_trailers_pass(tunnel: Http2Client) -> None:
     """13.9, 3.5: 1xx responses and trailers behave as they do for a direct host."""
-    stream = tunnel.answer(tunnel.request("/trailers"))
+    stream = tunnel.read_response(tunnel.request("/trailers"))
     assert [dict(head)[b":status"] for head in stream.interim] == [b"103"]
     assert stream.body == b"ok"
     assert stream.trailers == [(b"x-sum", b"1")]
@@ -71,20 +71,20 @@ def test_interim_answers_and_trailers_pass(tunnel: Http2Client) -> None:
 def test_an_early_answer_ends_the_upload(tunnel: Http2Client) -> None:
     """3.6: a response during an upload is delivered, and the rest of the body is canceled."""
     number = tunnel.request("/early", "POST", body=b"x", end=False)
-    stream = tunnel.answer(number)
+    stream = tunnel.read_response(number)
     assert stream.status == 413
     assert stream.body == b"too much"
 
 
 def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
     """13.10: WebSockets use RFC 8441."""
-    tunnel.until(lambda: tunnel.h2.remote_settings.enable_connect_protocol)
+    tunnel.receive_until(lambda: tunnel.h2.remote_settings.enable_connect_protocol)
     number = tunnel.request("/ws", "CONNECT", (":protocol", "websocket"), end=False)
     stream = tunnel.streams[number]
-    tunnel.until(lambda: stream.status)
+    tunnel.receive_until(lambda: stream.status)
     assert stream.status == 200
     tunnel.send(number, b"hello", end=False)
-    tunnel.until(lambda: stream.body or stream.ended)
+    tunnel.receive_until(lambda: stream.body or stream.ended)
     assert stream.body == b"HELLO"
     tunnel.h2.end_stream(number)
     tunnel.flush()
@@ -98,59 +98,59 @@ def test_many_clients_that_leave_do_not_end_the_tunnel(
         number = tunnel.request("/", "POST", body=b"x", end=False)
         tunnel.h2.reset_stream(number, 8)
         tunnel.flush()
-    assert tunnel.answer(tunnel.request("/")).body == b"GET 0"
+    assert tunnel.read_response(tunnel.request("/")).body == b"GET 0"
 
 
 def test_a_host_dials_again_after_an_answer_that_is_no_http(upstream: Upstream) -> None:
     """13.7: the host reconnects even if another server briefly occupies the address."""
-    gateway = HandMadeGateway()
-    with dialing(gateway, upstream.port):
-        other = Accepted(gateway.listener.accept()[0])
+    gateway = FakeTunnelGateway()
+    with run_tunnel_host(gateway, upstream.port):
+        other = AcceptedConnection(gateway.listener.accept()[0])
         other.request_head()
         other.send(b"220 mail.example ESMTP\r\n\r\n")
         other.close()
         with gateway.tunnel() as client:
-            assert client.answer(client.request("/")).body == b"GET 0"
+            assert client.read_response(client.request("/")).body == b"GET 0"
 
 
 def test_a_host_that_ends_finishes_its_requests(upstream: Upstream) -> None:
     """13.11: the host sends GOAWAY, finishes the requests in flight and then closes."""
-    gateway = HandMadeGateway()
-    with dialing(gateway, upstream.port) as end, gateway.tunnel() as client:
+    gateway = FakeTunnelGateway()
+    with run_tunnel_host(gateway, upstream.port) as end, gateway.tunnel() as client:
         number = client.request("/", "POST", body=b"x", end=False)
         end()
-        client.until(lambda: client.goaway is not None)
+        client.receive_until(lambda: client.goaway is not None)
         client.send(number, b"y")
-        assert client.answer(number).body == b"POST 2"
-        client.until(lambda: False)
+        assert client.read_response(number).body == b"POST 2"
+        client.receive_until(lambda: False)
 
 
 def test_a_host_tells_that_its_app_is_away() -> None:
     """3.7, 13.2: readiness is fixed per tunnel, so the host replaces the tunnel with a new one."""
-    gateway = HandMadeGateway()
+    gateway = FakeTunnelGateway()
     with (
         closing(Upstream(app)) as upstream,
-        dialing(gateway, upstream.port),
+        run_tunnel_host(gateway, upstream.port),
         gateway.tunnel() as first,
     ):
-        assert first.answer(first.request("/")).status == 200
+        assert first.read_response(first.request("/")).status == 200
         upstream.kill()
-        stream = first.answer(first.request("/"))
+        stream = first.read_response(first.request("/"))
         assert stream.status == 502
-        assert "sent=none" in stream.one("x-smartgw-answer")
+        assert "sent=none" in stream.header("x-smartgw-answer")
         with gateway.tunnel():
-            assert not gateway.admissions[-1].opening.description.ready
-            first.until(lambda: first.goaway is not None)
+            assert not gateway.admissions[-1].handshake.description.ready
+            first.receive_until(lambda: first.goaway is not None)
             upstream.listen()
             with gateway.tunnel() as third:
-                assert gateway.admissions[-1].opening.description.ready
-                assert third.answer(third.request("/")).status == 200
+                assert gateway.admissions[-1].handshake.description.ready
+                assert third.read_response(third.request("/")).status == 200
 
 
 def test_a_host_ends_when_a_newer_process_runs(upstream: Upstream) -> None:
     """13.3: the host reports that it was superseded and does not redial."""
-    gateway = HandMadeGateway()
-    with dialing(gateway, upstream.port, superseded=True):
+    gateway = FakeTunnelGateway()
+    with run_tunnel_host(gateway, upstream.port, superseded=True):
         accepted, _ = gateway.admit()
         body = b'{"error": {"reason": "superseded_boot", "message": "newer"}}'
         head = b"HTTP/1.1 409 Conflict\r\nContent-Length: %d\r\n\r\n" % len(body)

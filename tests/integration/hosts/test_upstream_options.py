@@ -15,21 +15,21 @@ import pytest
 
 from smartgw.commands import main
 from smartgw.commands.host.check import CheckResult, check_app
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from smartgw_hosts.sidecar import upstream
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
-from smartgw_hosts.sidecar.provider import FieldFile, Provider
-from smartgw_hosts.tasks import end
+from smartgw_hosts.sidecar.provider import HeaderFile, Provider
+from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.gateway import wait_until
-from tests.support.hosts.sidecars import Running, sidecar
+from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.rules_clusters import TlsServer
 from tests.support.upstreams import Connection, Request, Upstream, each, serve
 
 
-def get(running: Running, target: str = "/", headers: str = "") -> int:
+def get(running: RunningSidecar, target: str = "/", headers: str = "") -> int:
     with running.connect() as client:
         client.send(f"GET {target} HTTP/1.1\r\nHost: shop.example\r\n{headers}\r\n".encode())
-        return client.answer("GET").status
+        return client.read_response("GET").status
 
 
 def checked(provider: Provider) -> CheckResult:
@@ -50,7 +50,7 @@ def fast_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def tls_app(tmp_path: Path) -> Iterator[TlsServer]:
     """An https app at localhost with a certificate from a private CA, which is in ca.pem."""
-    authority = new_authority("private", "localhost", time.time())
+    authority = new_local_ca("private", "localhost", time.time())
     (tmp_path / "ca.pem").write_bytes(authority.root)
     server = TlsServer(tmp_path, authority)
     yield server
@@ -145,7 +145,7 @@ def test_deployment_servers_get_the_options_and_their_own_health(tmp_path: Path)
     with closing(Upstream(serve)) as app, closing(Upstream(each(local_only))) as canary:
         provider = Provider(
             read_app_address(app.address),
-            [FieldFile(b"Authorization", tmp_path / "key")],
+            [HeaderFile(b"Authorization", tmp_path / "key")],
             host_header="localhost",
             check="/healthz",
         )
@@ -197,7 +197,7 @@ def test_an_app_on_a_unix_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
             with listener.accept()[0] as app:
                 assert app.recv(4096).startswith(b"GET /base/x HTTP/1.1\r\nHost: a\r\n")
                 app.sendall(b"HTTP/1.1 204 No Content\r\n\r\n")
-                assert client.answer("GET").status == 204
+                assert client.read_response("GET").status == 204
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ def test_an_app_on_a_unix_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_a_client_cannot_leave_the_base_path(target: bytes, sent: bytes) -> None:
     provider = Provider(read_app_address("http://127.0.0.1:1/api/"))
     head = b"OPTIONS %b HTTP/1.1\r\nHost: a\r\n\r\n"
-    assert provider.changed(head % target, now=0) == head % sent
+    assert provider.rewrite_request(head % target, now=0) == head % sent
 
 
 @pytest.mark.parametrize(
@@ -238,14 +238,14 @@ def test_a_versioned_base_path_replaces_the_version_of_model_calls(
     base: str, request_line: str, sent: str
 ) -> None:
     provider = Provider(read_app_address(f"http://127.0.0.1:1{base}"))
-    head = provider.changed(f"{request_line} HTTP/1.1\r\nHost: a\r\n\r\n".encode(), now=0)
+    head = provider.rewrite_request(f"{request_line} HTTP/1.1\r\nHost: a\r\n\r\n".encode(), now=0)
     assert head.split(b" ")[1].decode() == sent
 
 
 def test_every_call_through_a_catalog_is_a_model_call() -> None:
     provider = Provider(read_app_address("http://127.0.0.1:1/v1"))
     head = b"POST /v1/score HTTP/1.1\r\nHost: a\r\nx-smartgw-deployment: gpu\r\n\r\n"
-    assert provider.changed(head, now=0) == head
+    assert provider.rewrite_request(head, now=0) == head
 
 
 def test_a_hostname_that_does_not_resolve_is_reported(
@@ -264,8 +264,8 @@ def test_a_hostname_that_does_not_resolve_is_reported(
     async def watch_once() -> None:
         pool = upstream.AppPool("gpu.example", 443, provider=provider)
         watch = asyncio.create_task(pool.watch())
-        await pool.seen.wait()
-        await end(watch)
+        await pool.first_result.wait()
+        await cancel_and_wait(watch)
 
     asyncio.run(watch_once())
     assert "gpu.example:443 has a hostname that does not resolve" in caplog.text

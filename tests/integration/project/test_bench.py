@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.ownership.clusters import owner
-from smartgw_hosts.protocol.challenge import Challenge, judge, request
+from smartgw_hosts.protocol.challenge import Challenge, verify_response, request
 from smartgw_hosts.protocol.challenge import ChallengeResponder as ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from tests.bench import __main__ as bench
@@ -317,7 +317,7 @@ def test_the_upstream_varies_every_response(tmp_path: Path) -> None:
         contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=30)) as client,
     ):
         try:
-            wait_until((tmp_path / "nginx.pid").exists, what="nginx")
+            wait_until((tmp_path / "nginx.pid").exists, description="nginx")
             for _ in range(200):
                 client.request("GET", f"{VARIED_PATH}items/1")
                 response = client.getresponse()
@@ -414,7 +414,7 @@ async def test_the_signer_signs_and_echoes() -> None:
         writer.write(request(challenge))
         head = await reader.readuntil(b"\r\n\r\n")
         length = int(head.rpartition(b"Content-Length: ")[2])
-        assert judge(challenge, int(head[9:12]), await reader.readexactly(length)).ok
+        assert verify_response(challenge, int(head[9:12]), await reader.readexactly(length)).ok
         writer.close()
         result = await measure("ws.bench.test", port, 2, 0.1)
         assert result.requests > 10

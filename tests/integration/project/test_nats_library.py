@@ -8,7 +8,7 @@ import pytest
 from nats.aio.client import Client
 from nats.aio.transport import TcpTransport
 
-from smartgw_hosts.bus.connection import BusConnection
+from smartgw_hosts.bus.connection import NatsConnection
 from tests.support.paths import REPO
 
 
@@ -21,7 +21,7 @@ def test_only_the_tested_minor_version_is_allowed(path: str) -> None:
 
 @pytest.mark.parametrize("name", ["_process_pong", "_process_msg", "_connect_command"])
 def test_the_overridden_methods_exist(name: str) -> None:
-    ours = vars(BusConnection)[name]
+    ours = vars(NatsConnection)[name]
     theirs = getattr(Client, name)
     assert inspect.iscoroutinefunction(ours) == inspect.iscoroutinefunction(theirs)
     assert len(inspect.signature(ours).parameters) == len(inspect.signature(theirs).parameters)

@@ -19,7 +19,7 @@ from nats.aio.client import Client
 from smartgw.control.health.heartbeat import REPORTS, subject_of
 from smartgw.features.apps.records import app_key, register
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.bus.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.nats_keys import make_key
 from tests.support.paths import REPO
@@ -99,7 +99,7 @@ def test_a_seed_is_its_owners_and_never_overwritten(tmp_path: Path) -> None:
 async def test_the_gateway_hears_a_host(bus: ClosedBus) -> None:
     """1.1: with these permissions a host's agent reaches the gateway's subscription."""
     heard: asyncio.Queue[str] = asyncio.Queue()
-    gateway = Bus([bus.url], name="gateway", nkey_seed=bus.seeds["gateway"].strip())
+    gateway = NatsClient([bus.url], name="gateway", nkey_seed=bus.seeds["gateway"].strip())
     gateway.subscribe("smartgw.eu-1.host.*.*", lambda subject, _: heard.put_nowait(subject))
     await gateway.start()
     await asyncio.wait_for(gateway.wait_connected(), PATIENCE)
@@ -110,7 +110,7 @@ async def test_the_gateway_hears_a_host(bus: ClosedBus) -> None:
             identity=Identity.from_seed(bytes(32)),
             address="http://127.0.0.1:9000",
             apps=["shop"],
-            bus_servers=[bus.url],
+            nats_servers=[bus.url],
             nkey_seed=bus.seeds["shop-1"].strip(),
         ):
             said = await asyncio.wait_for(heard.get(), PATIENCE)
@@ -123,7 +123,7 @@ async def test_the_gateway_hears_a_host(bus: ClosedBus) -> None:
 async def test_the_gateway_reports_its_problems(bus: ClosedBus) -> None:
     """17.5: with these permissions, a gateway receives all reports and publishes its own."""
     heard: asyncio.Queue[str] = asyncio.Queue()
-    gateway = Bus([bus.url], name="reports", nkey_seed=bus.seeds["gateway"].strip())
+    gateway = NatsClient([bus.url], name="reports", nkey_seed=bus.seeds["gateway"].strip())
     gateway.subscribe(REPORTS, lambda subject, _: heard.put_nowait(subject))
     await gateway.start()
     try:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from infra.release import components, gate
-from infra.release.__main__ import REPORT, SUMS, file_away, main
+from infra.release.__main__ import REPORT, SUMS, file_report, main
 from smartgw.base.build.record import checksums, hash_files
 from tests.support.servers import free_port
 
@@ -51,7 +51,7 @@ def candidate(work: Path, pyyaml: str = "6.0.1", libc: str = "2.36-9+deb12u3") -
     for name, text in files.items():
         (work / name).parent.mkdir(parents=True, exist_ok=True)
         (work / name).write_text(text)
-    listed = [*components.debian_packages(work), *components.page_libraries()]
+    listed = [*components.debian_packages(work), *components.dashboard_libraries()]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("sys.path", [str(work / "site")])
         listed += components.python_packages()
@@ -129,7 +129,7 @@ def test_the_latest_verdict_comes_first(tmp_path: Path) -> None:
     """17.35: a rejected candidate can pass later, and a release keeps its name and all reports."""
     folder, names = candidate(tmp_path), []
     for verdict in ("refused", "unchecked", "passed", "refused"):
-        folder = file_away(folder, gate.Verdict(verdict), verdict)
+        folder = file_report(folder, gate.Verdict(verdict), verdict)
         names.append(folder.name)
     assert names == ["1.2.3-refused-1", "1.2.3-refused-1", "1.2.3", "1.2.3"]
     assert (folder / REPORT).read_text().split() == ["refused", "passed", "unchecked", "refused"]
@@ -162,7 +162,7 @@ def scanned(score: str, word: str | None = None) -> dict[str, Any]:
 def test_the_higher_rating_decides(score: str, word: str | None, stops: bool) -> None:
     """17.35: a vulnerability that is unrated or rated HIGH or above blocks a release."""
     (finding,) = gate.findings({CONTROL}, scanned(score, word), {})
-    assert finding.stops is stops
+    assert finding.blocks_release is stops
 
 
 @pytest.mark.parametrize(("day", "stops"), [(1, False), (2, True)])
@@ -171,7 +171,7 @@ def test_an_exception_ends(day: int, stops: bool) -> None:
     today = date(2030, 1, day)
     accepted = gate.read_accepted('[CVE-1]\nreason = "unused"\nuntil = 2030-01-01', today)
     (finding,) = gate.findings({CONTROL}, scanned("9.8"), accepted)
-    assert finding.stops is stops
+    assert finding.blocks_release is stops
     with pytest.raises(ValueError, match="needs a `reason`"):
         gate.read_accepted("[CVE-1]\nuntil = 2030-01-01", today)
 

@@ -51,7 +51,7 @@ def test_clone_and_sdist_give_the_same_wheel(source: Path, wheel: Path, tmp_path
 def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
     """17.33: a wheel records its source and reports every file that differs from it."""
     shutil.unpack_archive(wheel, tmp_path, "zip")
-    told, clone = json.loads(version(tmp_path, "--verify", "--json").stdout), record.of_source()
+    told, clone = json.loads(version(tmp_path, "--verify", "--json").stdout), record.from_source()
     assert (told["source"], told["commit"] or "") == (clone.digest, clone.commit)
     assert told["differences"] == {}
     file = tmp_path / "smartgw/app.py"
@@ -66,7 +66,7 @@ def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
         "missing smartgw_dns/server.py",
         "added   smartgw_dns/server.pyc",
     ]
-    assert record.of_source(tmp_path).commit == ""
+    assert record.from_source(tmp_path).commit == ""
     (tmp_path / record.RECORD).write_text("[]")
     assert "cannot be read" in version(tmp_path).stderr
     (tmp_path / record.RECORD).unlink()

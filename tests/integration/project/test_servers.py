@@ -44,11 +44,11 @@ def test_a_killed_server_comes_back_on_its_port() -> None:
 def test_valkey_answers_and_comes_back_empty() -> None:
     """Valkey persists nothing, so it is empty after kill() and start()."""
     with Valkey() as server:
-        assert server.ask("SET", "a", "b") == "+OK\r\n"
-        assert server.ask("GET", "a") == "$1\r\nb\r\n"
+        assert server.request("SET", "a", "b") == "+OK\r\n"
+        assert server.request("GET", "a") == "$1\r\nb\r\n"
         server.kill()
         server.start()
-        assert server.ask("GET", "a") == "$-1\r\n"
+        assert server.request("GET", "a") == "$-1\r\n"
         pid = server.pid
     assert not alive(pid)
 

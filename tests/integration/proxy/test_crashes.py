@@ -190,7 +190,7 @@ class Host(asyncio.Protocol):
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     # Otherwise the data plane would retune this process's garbage collector.
-    monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
+    monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
     made = Rig(tmp_path)
     server = await asyncio.get_running_loop().create_server(Host, "127.0.0.1", 0)
     await made.start(server.sockets[0].getsockname()[1])
@@ -219,7 +219,7 @@ async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> No
             await client.over.wait()
     good = clients[::3]
     assert [(client.status, client.got) for client in good] == [(200, b"first")] * len(good)
-    assert all(client.exchange.over for client in clients)
+    assert all(client.exchange.ended for client in clients)
     # With one connection per upstream, a leaked connection would block all further requests.
     last = [Client(rig.traffic, app).begin() for _ in range(5)]
     async with asyncio.timeout(PATIENCE):
@@ -228,7 +228,7 @@ async def test_an_error_costs_one_request(rig: Rig, app: str, raises: str) -> No
     assert [client.status for client in last] == [200] * 5
     path = rig.traffic.local.proxy
     assert (path.counters.requests_in_flight, path.filters._in_flight.total) == (0, 0)
-    assert all(c.exchange.link is None or not c.exchange.link.outstanding for c in clients)
+    assert all(c.exchange.pool is None or not c.exchange.pool.outstanding for c in clients)
 
 
 async def test_who_fails_is_told(rig: Rig) -> None:
@@ -247,4 +247,4 @@ async def test_who_fails_is_told(rig: Rig) -> None:
     assert len(told) == 3
     assert "'nobody'" in told[0]
     # The peer that the requests would have gone to is not marked as failing.
-    assert rig.traffic.local.proxy.router.failover.aside() == ()
+    assert rig.traffic.local.proxy.router.failover.open_circuits() == ()

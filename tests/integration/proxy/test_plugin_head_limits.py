@@ -10,9 +10,9 @@ from smartgw.base.secrets import MAX_REVEALED_BYTES
 from smartgw.proxy import app_rules
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.routing.table import AppUpdate
-from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, responding
+from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, static_response_rules
 
-RESPOND = responding("ok")["plugins"][0]
+RESPOND = static_response_rules("ok")["plugins"][0]
 
 
 @pytest.fixture
@@ -56,6 +56,6 @@ def test_secrets_expand_only_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) ->
     for count, readable in ((uses, True), (uses + 2, False)):
         document = json.dumps({"plugins": [adding("request", count // 2, "secret:s")] * 2}).encode()
         update = AppUpdate("app", None, (), DEFAULT_POLICY, rules=document)
-        table = app_rules.ruled(update).policy.rules
+        table = app_rules.with_compiled_rules(update).policy.rules
         assert table is not None
         assert table.readable is readable

@@ -74,7 +74,7 @@ async def test_a_single_tenant_keeps_the_full_capacity(tenant: str | None) -> No
 async def test_more_apps_give_a_tenant_no_more_requests(quiet: str | None, scarce: str) -> None:
     async with running(limits={"requests": 100} if scarce == "requests" else {}) as gateway:
         if scarce == "connections":
-            gateway.proxy.router.pools.allow(100)
+            gateway.proxy.router.pools.set_max_connections(100)
             gateway.proxy.counters.upstream_connections = 100
         gateway.put_app("shop", quiet)
         for number in range(100):
@@ -91,7 +91,7 @@ async def test_long_lived_connections_leave_room_for_other_tenants(
 ) -> None:
     async with running(limits={"connections": 100} if scarce == "clients" else {}) as gateway:
         proxy = gateway.proxy
-        proxy.router.pools.allow(100 if scarce == "upstreams" else 10_000)
+        proxy.router.pools.set_max_connections(100 if scarce == "upstreams" else 10_000)
         listener = Listener(gateway.settings, proxy, asyncio.get_running_loop(), Mock(), Bounds())
         gateway.put_app("shop", "quiet")
         gateway.put_app("chat", "noisy")
@@ -144,7 +144,7 @@ async def test_a_full_window_table_refuses_no_caller_of_another_tenant(
     monkeypatch: pytest.MonkeyPatch, by_plugin: bool
 ) -> None:
     monkeypatch.setattr(limit, "_MAX_WINDOWS", 1_000)
-    monkeypatch.setattr(table, "SHARED", 4)
+    monkeypatch.setattr(table, "MAX_OVERFLOW_WINDOWS", 4)
     rules = plugin(rate_limit={"requests": 1, "window": 300}) if by_plugin else None
     async with running(
         rate_limits={"max_callers": 1_000, "requests": 600 if by_plugin else 1}
@@ -162,7 +162,7 @@ async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
     monkeypatch: pytest.MonkeyPatch, tenant_keys: int, admitted: int
 ) -> None:
     monkeypatch.setattr(limit, "_MAX_WINDOWS", 0)
-    monkeypatch.setattr(table, "SHARED", 1)
+    monkeypatch.setattr(table, "MAX_OVERFLOW_WINDOWS", 1)
     with Valkey() as server:
         async with asking(at(server)) as asker, running() as gateway:
             asker.shared._tenant_keys = tenant_keys
@@ -195,9 +195,9 @@ async def test_a_password_flood_neither_refuses_nor_starves_another_tenant(
 async def test_a_silent_login_service_holds_up_no_other_tenant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(login_services, "_MAX_ASKED", 20)
+    monkeypatch.setattr(login_services, "_MAX_IN_FLIGHT", 20)
     monkeypatch.setattr(login_services, "_MAX_CONNECTIONS", 2)
-    monkeypatch.setattr(login_services, "_SECONDS", 600)
+    monkeypatch.setattr(login_services, "_TIMEOUT_SECONDS", 600)
     monkeypatch.setattr(login_services.LoginServices, "_allowed", lambda _, url, found: found)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -11,7 +11,7 @@ from tests.support.state_stores import Gateways
 @pytest.fixture(autouse=True)
 def patient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give writes the same generous timeout as other waits, because the machine may be busy."""
-    monkeypatch.setattr("smartgw.state.store.LONGEST", PATIENCE)
+    monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", PATIENCE)
 
 
 @pytest.fixture

@@ -7,12 +7,12 @@ import pytest
 
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.apps.records import App, RulesHead, app_key, register
-from smartgw.features.dns.records import MOST_CONTENT
+from smartgw.features.dns.records import MAX_PART_BYTES
 from smartgw.state import jetstream
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record, key_of
-from tests.support.jetstream_api import back_up, put_back
+from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.state_stores import BUCKET, Gateways, OneGateway, until
 
 
@@ -36,7 +36,7 @@ async def test_no_state_has_a_part_of_a_change(gateways: Gateways) -> None:
     writers = await gateways.add(), await gateways.add()
     seen = watch_limits(await gateways.add(reconcile=0.01))
 
-    def one_more(desired: Desired) -> StateChange:
+    def one_more(desired: ConfigState) -> StateChange:
         return limited(150, 1 + max((app.limit or 0 for app in desired.all_of(App)), default=0))
 
     for _ in range(4):
@@ -49,7 +49,7 @@ async def test_no_state_has_a_part_of_a_change(gateways: Gateways) -> None:
 async def test_the_largest_change(gateways: Gateways) -> None:
     """16.2: 1,000 records and 8 MiB are accepted, 1,001 are not, and a repeat changes nothing."""
     store = (await gateways.add()).store
-    large = change_of(*(RulesHead(f"app-{n}", b"x" * MOST_CONTENT) for n in range(200)))
+    large = change_of(*(RulesHead(f"app-{n}", b"x" * MAX_PART_BYTES) for n in range(200)))
     with pytest.raises(ChangeRefused, match="1,001"):
         await store.commit(lambda _: {**limited(801, 1), **large})
     first = await store.commit(lambda _: {**limited(800, 1), **large})
@@ -62,13 +62,13 @@ async def test_a_stream_of_writes_starves_no_change(gateways: Gateways) -> None:
     one, other = (await gateways.add()).store, (await gateways.add()).store
     change, plans = limited(500, 1), []
 
-    def plan(desired: Desired) -> StateChange:
+    def plan(desired: ConfigState) -> StateChange:
         plans.append(desired.revision)
         return change
 
     async def stream(app_id: str) -> None:
         while not committing.done():
-            await other.write(register(app_id=app_id, limit=other.desired.revision + 1))
+            await other.write(register(app_id=app_id, limit=other.state.revision + 1))
 
     committing = asyncio.create_task(one.commit(plan))
     await asyncio.gather(committing, *map(stream, "abcd"))
@@ -88,12 +88,12 @@ async def test_names_move_within_a_change(gateways: Gateways) -> None:
     for labels in (("x", "x"), ("live", "live")):
         with pytest.raises(NameTaken):
             await label(*labels)
-    assert (name_holder(store.desired, "live"), store.desired.contested) == ("b", 0)
+    assert (name_holder(store.state, "live"), store.state.contested) == ("b", 0)
 
 
 async def test_a_bucket_of_an_earlier_version(gateways: Gateways) -> None:
     """16.2: the first multi-record change enables batches on the bucket."""
-    subject, question = jetstream.create_question(BUCKET, 1)
+    subject, question = jetstream.create_bucket_request(BUCKET, 1)
     await gateways.ask(subject, {**json.loads(question), "allow_atomic": False})
     store = (await gateways.add()).store
     assert (await store.commit(lambda _: limited(3, 1))).generation == 3
@@ -106,12 +106,12 @@ async def test_the_bucket_keeps_who_replaced_what(gateways: Gateways) -> None:
     note = "ü\r\nKV-Operation: DEL"
     AUTHORSHIP.set(Authorship("ann", "r1", "eu/gw", note))
     await store.commit(lambda _: {app_key("app-1"): None, **limited(1, 2)})
-    first, last = await store.past(3), await store.past(4)
+    first, last = await store.past_write(3), await store.past_write(4)
     assert first is not None
     assert last is not None
     assert (first.value, first.replaces, first.last) == (None, 2, False)
-    assert (last.place, last.by) == (2, Authorship("ann", "r1", "eu/gw", note))
-    assert await store.past(5) is None
+    assert (last.position, last.by) == (2, Authorship("ann", "r1", "eu/gw", note))
+    assert await store.past_write(5) is None
 
 
 async def test_the_generation_rises_with_a_restore(gateways: Gateways) -> None:
@@ -121,22 +121,22 @@ async def test_the_generation_rises_with_a_restore(gateways: Gateways) -> None:
     backup = await back_up(await gateways.client(), BUCKET)
     await one.commit(lambda _: limited(2, 2))
     await gateways.agree()
-    await put_back(await gateways.client(), BUCKET, backup)
-    await until(lambda: one.desired.revision == other.desired.revision == 2)
-    assert one.desired.generation == other.desired.generation > 4
+    await restore_bucket(await gateways.client(), BUCKET, backup)
+    await until(lambda: one.state.revision == other.state.revision == 2)
+    assert one.state.generation == other.state.generation > 4
 
 
 async def test_a_deleted_record_does_not_return(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """7.5: the record stays deleted even after the bucket drops its deletion marker."""
-    monkeypatch.setattr(jetstream, "MARKER_SECONDS", 1)
+    monkeypatch.setattr(jetstream, "DELETE_MARKER_TTL", 1)
     store = (await gateways.add()).store
     await store.write(register(app_id="a"))
     await gateways.put("tokens.eu.t", b"{}")
     for key in (app_key("a"), "tokens.eu.t"):
         await store.delete(key)
-    while await store.past(4) is not None:  # noqa: ASYNC110 - an expiry has no event
+    while await store.past_write(4) is not None:  # noqa: ASYNC110 - an expiry has no event
         await asyncio.sleep(0.1)
-    later = (await gateways.add()).store.desired
+    later = (await gateways.add()).store.state
     assert ([*later.records], later.generation) == ([], 4)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.features.hosts.cache import HostsFolder, encode, encode_host
-from smartgw.state.disk.bundle import FileFault
+from smartgw.state.disk.bundle import FileRejectReason
 from smartgw_hosts import keyfile
 from tests.support.gateway import identity_of, seed_file
 from tests.support.paths import REPO
@@ -82,21 +82,21 @@ def test_a_named_identity_signs(tmp_path: Path) -> None:
     assert not (tmp_path / "state/identity.seed").exists()
     other = make_hosts_folder(tmp_path / "state", seed_file(tmp_path / "b.seed", "b"))
     assert other.load() is None
-    assert other.refused is FileFault.FOREIGN_KEY
+    assert other.refused is FileRejectReason.FOREIGN_KEY
 
 
 @pytest.mark.parametrize(
     ("spoil", "fault"),
     [
-        (lambda data: data[:-5], FileFault.TRUNCATED),
-        (lambda data: data[:-5] + b"x" + data[-4:], FileFault.BAD_SIGNATURE),
-        (lambda data: b"", FileFault.TRUNCATED),
-        (lambda data: data.replace(b"snapshot 1", b"snapshot 2"), FileFault.NEWER_FORMAT),
-        (lambda data: os.urandom(2000), FileFault.MALFORMED),
+        (lambda data: data[:-5], FileRejectReason.TRUNCATED),
+        (lambda data: data[:-5] + b"x" + data[-4:], FileRejectReason.BAD_SIGNATURE),
+        (lambda data: b"", FileRejectReason.TRUNCATED),
+        (lambda data: data.replace(b"snapshot 1", b"snapshot 2"), FileRejectReason.NEWER_FORMAT),
+        (lambda data: os.urandom(2000), FileRejectReason.MALFORMED),
     ],
 )
 def test_a_refused_file_is_set_aside(
-    folder: HostsFolder, caplog: pytest.LogCaptureFixture, spoil: object, fault: FileFault
+    folder: HostsFolder, caplog: pytest.LogCaptureFixture, spoil: object, fault: FileRejectReason
 ) -> None:
     """11.2: a rejected file is renamed with the reason, so that the next start is clean."""
     path = folder.path / "snapshot"
@@ -122,7 +122,7 @@ def test_an_older_one_put_back(folder: HostsFolder, caplog: pytest.LogCaptureFix
     (folder.path / "snapshot").write_bytes(old)
     fresh = again(folder)
     assert fresh.load() is None
-    assert fresh.refused is FileFault.ROLLED_BACK
+    assert fresh.refused is FileRejectReason.ROLLED_BACK
     assert "remove the file named generation" in caplog.text
     (folder.path / "snapshot").write_bytes(old)
     (folder.path / "generation").unlink()
@@ -234,4 +234,4 @@ def test_not_written_by_others(folder: HostsFolder) -> None:
     (folder.path / "snapshot").write_bytes(data)
     fresh = again(folder)
     assert fresh.load() is None
-    assert fresh.refused is FileFault.FOREIGN_KEY
+    assert fresh.refused is FileRejectReason.FOREIGN_KEY

@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 from smartgw.features.apps.queries import changed_apps, name_holder, routing_update
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import ClaimState
-from smartgw.features.domains.proofs import DomainProof, ProofFault, ProofFinding, ProofVerdict
-from smartgw.features.domains.records import MAX_SEEN, DomainClaim, Look, domain_key
+from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
+from smartgw.features.domains.records import MAX_SEEN_CHARS, DomainClaim, ClusterCheck, domain_key
 from smartgw.proxy.worker.topics import APPS, partition
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import RoutingTable, domain_id
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
 from smartgw.state.interface import NameTaken
-from smartgw.state.kinds import Record, Unreadable, decode, encode, key_of, subject_of
+from smartgw.state.kinds import Record, UnreadableRecord, decode, encode, key_of, describe_key
 from tests.support.servers import Nats
 from tests.support.state_stores import Gateways
 
@@ -35,8 +35,8 @@ def claim(domain: str, app_id: str, state: ClaimState = ClaimState.ACTIVE) -> Do
 findings = st.builds(
     ProofFinding,
     st.sampled_from(ProofVerdict),
-    st.none() | st.sampled_from(ProofFault),
-    st.text(st.characters(codec="utf-8"), max_size=MAX_SEEN),
+    st.none() | st.sampled_from(ProofFailure),
+    st.text(st.characters(codec="utf-8"), max_size=MAX_SEEN_CHARS),
 )
 claims = st.builds(
     DomainClaim,
@@ -51,7 +51,7 @@ claims = st.builds(
     st.sampled_from(["", "example.com"]),
     st.dictionaries(
         st.sampled_from(["eu-1", "us-1"]),
-        st.builds(Look, st.floats(0, 4e9), st.sampled_from(DomainProof), findings),
+        st.builds(ClusterCheck, st.floats(0, 4e9), st.sampled_from(DomainProof), findings),
     ).map(lambda looks: tuple(sorted(looks.items()))),
 )
 
@@ -82,20 +82,20 @@ def test_a_claim_is_read_as_it_was_written(record: DomainClaim) -> None:
 def test_what_is_no_claim_is_left_alone(change: dict[str, object]) -> None:
     """7.5: a record in an unknown format is never partially read."""
     members = json.loads(encode(SHOP)) | change
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         decode(key_of(SHOP), json.dumps(members).encode())
 
 
 def test_people_are_told_which_domain() -> None:
     """Control plane: a message about a record says what the record refers to."""
-    assert subject_of(domain_key("shop.example.com", "shop")) == "domain shop.example.com"
+    assert describe_key(domain_key("shop.example.com", "shop")) == "domain shop.example.com"
 
 
 class Routed:
     """A routing table that receives each change as a worker would."""
 
     def __init__(self) -> None:
-        self.desired = Desired()
+        self.desired = ConfigState()
         self.table = RoutingTable(["smart-app.test"], ["api.example.com"])
         self.revision = 0
 
@@ -104,8 +104,8 @@ class Routed:
         self.revision += 1
         key, value = (record, None) if isinstance(record, str) else (key_of(record), encode(record))
         draft = Draft(self.desired)
-        draft.take(KeyValueEntry(key, value, self.revision, 1.0))
-        self.desired, difference = draft.done(self.revision, "b")
+        draft.apply_entry(KeyValueEntry(key, value, self.revision, 1.0))
+        self.desired, difference = draft.build(self.revision, "b")
         for part in APPS.split(changed_apps(difference), partial(routing_update, self.desired)):
             self.table.register(*partition(cast("Any", part)))
         return self.table.publish()
@@ -126,7 +126,7 @@ def test_a_domain_is_served_while_its_claim_is_active() -> None:
         assert routed.app("shop.example.com") == ("shop" if served else None), state
         assert name_holder(routed.desired, "shop.example.com") == ("shop" if served else None)
     routed.write(SHOP)
-    assert changed_apps(routed.desired.whole()) == {"shop", domain_id("shop.example.com")}
+    assert changed_apps(routed.desired.full_diff()) == {"shop", domain_id("shop.example.com")}
     routed.write(app_key("shop"))
     assert routed.app("shop.example.com") is None
     routed.write(register(app_id="shop"))

@@ -24,15 +24,15 @@ from hypothesis.stateful import (
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.queries import app_tenant, get_app, get_rules
-from smartgw.features.apps.records import App, ruled_app
+from smartgw.features.apps.records import App, app_of_rules_key
 from smartgw.features.changes.api.document import ChangeWrite, read_document
 from smartgw.features.changes.history import past_change
-from smartgw.features.domains.lifecycle import EXPIRES, ClaimState
+from smartgw.features.domains.lifecycle import GRACE_SECONDS, ClaimState
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.rollouts.records import RolloutState, rollout_in
 from smartgw.features.tenants.records import Tenant
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of
@@ -178,7 +178,7 @@ async def test_a_rollout_keeps_the_rights_of_its_author(writes: TenantWrites, st
         await writes.step(rollout_id)
     await writes.store.write(Enrollment("new", identity_of("new").public_key, "c1", ("late",)))
     await (writes.lead() if steps else writes.step(rollout_id))
-    assert writes.rollouts()[0].progress.state.undone
+    assert writes.rollouts()[0].progress.state.is_reverted
     assert get_app(writes.desired, "late") is None
 
 
@@ -219,7 +219,7 @@ async def test_a_suspended_app_keeps_the_names_below_its_wildcard(writes: Tenant
     writes.proofs.remove((WILDCARD, "a1"))
     for _ in range(3):
         await writes.check_domains()
-        writes.skipped += EXPIRES
+        writes.skipped += GRACE_SECONDS
         assert not writes.serving(LOGIN)
     await prove(writes, WILDCARD, "b1")
     assert writes.serving(LOGIN) == {"b1"}
@@ -261,12 +261,12 @@ def access_of(app: App | None, rules: bytes | None) -> set[tuple[str, ...]]:
     access: set[tuple[str, ...]] = set()
     if rules and (b"rewrite" in rules or b"strip_path" in rules):
         access.add(("rules", json.dumps(json.loads(rules), sort_keys=True)))
-    if app is not None and app.terms is not None and app.terms.catalog and app.terms.llm:
-        for model, deployments in app.terms.catalog.models.items():
+    if app is not None and app.access is not None and app.access.catalog and app.access.llm:
+        for model, deployments in app.access.catalog.models.items():
             access |= {(model, one.deployment_id, one.app_id) for one in deployments}
-        access |= {("path", path) for path, _ in app.terms.llm.paths}
-        if app.terms.llm.model:
-            access.add(("model", app.terms.llm.model))
+        access |= {("path", path) for path, _ in app.access.llm.paths}
+        if app.access.llm.model:
+            access.add(("model", app.access.llm.model))
     return access
 
 
@@ -325,7 +325,7 @@ class RandomWrites(RuleBasedStateMachine):
         claims = desired.all_of(DomainClaim)
         return {app_tenant(desired, c.app_id) for c in claims if c.served and c.domain in covering}
 
-    def check_access(self, desired: Desired) -> None:
+    def check_access(self, desired: ConfigState) -> None:
         access = access_of(get_app(desired, "chat"), get_rules(desired, "chat"))
         own = {one for one in access if len(one) == 3 and app_tenant(desired, one[2]) == "acme"}
         if any(len(one) == 3 for one in access - own):
@@ -370,7 +370,7 @@ class RandomWrites(RuleBasedStateMachine):
 
     @rule(change=CHANGES, path=PATHS)
     def operator_writes(self, change: Change, path: str) -> None:
-        for key, content in read_document(ChangeWrite(**change), Reserved()).wanted.items():
+        for key, content in read_document(ChangeWrite(**change), Reserved()).contents.items():
             self.note_grant(key, content)
         self.run(self.submit(OPERATOR, change, path), by_operator=True)
 
@@ -378,7 +378,7 @@ class RandomWrites(RuleBasedStateMachine):
         if isinstance(content, App):
             self.given.add(content.app_id)
             self.granted |= access_of(content, None)
-        elif isinstance(content, bytes) and ruled_app(key):
+        elif isinstance(content, bytes) and app_of_rules_key(key):
             self.granted |= access_of(None, content)
 
     @rule(app_id=st.sampled_from(["a1", "a1", "a2", "b1"]), resume=st.sampled_from([0, 0, 0, 1]))
@@ -420,7 +420,7 @@ class RandomWrites(RuleBasedStateMachine):
         writes = self.writes
         writes.proofs = {proof for proof in writes.proofs if proof[1] != without_proofs}
         self.run(writes.check_domains())
-        writes.skipped += EXPIRES
+        writes.skipped += GRACE_SECONDS
         self.run(writes.check_domains())
 
     @precondition(lambda self: self.writes.rollouts())

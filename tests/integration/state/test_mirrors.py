@@ -43,18 +43,18 @@ async def test_clusters_share_a_state_by_a_mirror() -> None:
         made = await at_leaf.ask(f"$JS.API.STREAM.CREATE.{jetstream.stream(BUCKET)}", mirror)
         assert "error" not in made, made
         other = await at_leaf.add()
-        await until(lambda: other.store.desired.digest == one.store.desired.digest)
+        await until(lambda: other.store.state.digest == one.store.state.digest)
         stored = await other.store.write(register(app_id="mail"))
-        await until(lambda: get_app(one.store.desired, "mail") is not None)
-        assert other.store.desired.digest == one.store.desired.digest
-        assert stored.revision == one.store.desired.revision
+        await until(lambda: get_app(one.store.state, "mail") is not None)
+        assert other.store.state.digest == one.store.state.digest
+        assert stored.revision == one.store.state.revision
         with pytest.raises(NameTaken):
             await other.store.write(register(app_id="x", label="store"))
         # When cut off from the hub, the gateway keeps serving reads and rejects writes.
         hub.kill()
         with pytest.raises(StateUnavailable):
             await other.store.write(register(app_id="y"))
-        assert get_app(other.store.desired, "shop") is not None
+        assert get_app(other.store.state, "shop") is not None
     finally:
         await at_leaf.stop()
         await at_hub.stop()

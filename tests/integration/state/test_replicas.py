@@ -71,7 +71,7 @@ async def written(writers: Sequence[Writer]) -> None:
 async def test_every_server_is_restarted_in_turn(gateways: Gateways) -> None:
     """Control plane: a rolling NATS restart loses nothing, and failed writes are rejected."""
     cluster = servers_of(gateways)
-    info = await gateways.ask(jetstream.bucket_question(BUCKET))
+    info = await gateways.ask(jetstream.bucket_info_subject(BUCKET))
     assert info["config"]["num_replicas"] == 3
     writers = [Writer(gateway, f"app{number}") for number, gateway in enumerate(gateways.all)]
     for server in cluster.all:
@@ -84,7 +84,7 @@ async def test_every_server_is_restarted_in_turn(gateways: Gateways) -> None:
         await writer.stop()
     stored = {app_id: limit for writer in writers for app_id, limit in writer.stored.items()}
     await gateways.agree()
-    desired = gateways.all[0].store.desired
+    desired = gateways.all[0].store.state
     for app_id, limit in stored.items():
         app = get_app(desired, app_id)
         assert app is not None
@@ -102,7 +102,7 @@ async def test_names_are_given_once_whoever_leads(gateways: Gateways) -> None:
     results = await asyncio.gather(*writes, return_exceptions=True)
     assert sum(isinstance(result, NameTaken) for result in results) == 80
     await gateways.agree()
-    assert gateways.all[0].store.desired.contested == 0
+    assert gateways.all[0].store.state.contested == 0
 
 
 async def test_conflicts_among_several_servers_are_conflicts(gateways: Gateways) -> None:
@@ -133,13 +133,13 @@ async def test_without_a_majority_nothing_is_written(gateways: Gateways) -> None
         server.kill()
     with pytest.raises(StateUnavailable):
         await gateway.store.write(register(app_id="shop", limit=5), first.revision)
-    assert get_app(gateway.store.desired, "shop") is not None
-    assert list(gateway.store.faults())
+    assert get_app(gateway.store.state, "shop") is not None
+    assert list(gateway.store.findings())
     for server in cluster.all[1:]:
         await server.start_async()
     await until(lambda: all(one.store.live for one in gateways.all))
     await gateways.agree()
-    stored = gateway.store.desired.stored(app_key("shop"))
+    stored = gateway.store.state.stored(app_key("shop"))
     assert stored is not None
     # The rejected write may have been stored late, in which case a retry gets a conflict.
     if stored.revision != first.revision:

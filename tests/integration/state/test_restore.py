@@ -24,7 +24,7 @@ from smartgw.features.backup.restore import needs_force, newer_changes, plan_res
 from smartgw.features.backup.sources import from_nats
 from smartgw.features.domains.records import DomainProber
 from smartgw.state import jetstream
-from smartgw.state.buckets import DURABLE, RESTORE_KEY, BucketKind
+from smartgw.state.buckets import DURABLE_BUCKETS, RESTORE_KEY, BucketKind
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.problems import BUCKET_LOST
@@ -72,7 +72,7 @@ def test_only_the_list_of_buckets_can_create_a_stream() -> None:
     permitted = (REPO / "infra/nats/nats.conf").read_text().split("STREAM.CREATE.KV_")[1:]
     names = {text.partition('"')[0] for text in permitted}
     assert names == {kind.bucket("smartgw") for kind in BucketKind}
-    assert all(0 < kind.max_age < 60 for kind in BucketKind if kind not in DURABLE)
+    assert all(0 < kind.max_age < 60 for kind in BucketKind if kind not in DURABLE_BUCKETS)
 
 
 def test_only_a_newer_copy_that_differs_has_changes_to_lose() -> None:
@@ -148,7 +148,7 @@ async def test_an_interrupted_restore_is_never_served(
 ) -> None:
     running = await gateways.add()
     await running.store.write(register(app_id="live"))
-    before = running.store.desired.digest
+    before = running.store.state.digest
     backup = apps("restored", 300)
     put = client.put
 
@@ -163,7 +163,7 @@ async def test_an_interrupted_restore_is_never_served(
             await restore_bucket(client, STATE, backup, replicas=1)
     starting = await gateways.add(wait=False)
     await until(lambda: all("being restored" in one.store.fault for one in (running, starting)))
-    assert running.store.desired.digest == before
+    assert running.store.state.digest == before
     assert not starting.store.loaded
     with pytest.raises(BackupError, match="incomplete"):
         await from_nats(client, settings_for("nats://127.0.0.1:1"))
@@ -171,7 +171,7 @@ async def test_an_interrupted_restore_is_never_served(
     await restore_bucket(client, STATE, backup, replicas=1)
     await until(lambda: running.store.live and starting.store.live)
     await gateways.agree()
-    stored = dict(running.store.desired.records.items())
+    stored = dict(running.store.state.records.items())
     assert stored.keys() == backup.records.keys()
     assert {one.time for one in stored.values()} == {1_700_000_000.25}
     await running.store.write(register(app_id="later"))
@@ -187,8 +187,8 @@ async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(gateways
     # Force a check that begins after the write.
     running.store._follower.fault = "not checked yet"
     await until(lambda: "new and empty" in running.store.fault)
-    assert [fault.type for fault in running.store.faults()] == [BUCKET_LOST]
-    assert get_app(running.store.desired, "live") is not None
+    assert [fault.type for fault in running.store.findings()] == [BUCKET_LOST]
+    assert get_app(running.store.state, "live") is not None
 
 
 @pytest.mark.slow

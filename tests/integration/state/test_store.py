@@ -10,7 +10,7 @@ from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key
 from smartgw.routing.policy import AppState
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
-from smartgw.state.keyvalue import Nobody
+from smartgw.state.keyvalue import NoResponders
 from smartgw.state.kinds import VERSION, encode
 from smartgw_hosts.bus.queue import Delivery
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -27,22 +27,22 @@ async def test_a_write_at_one_gateway_is_in_force_at_all(gateways: Gateways) -> 
     """7.5: a mapping that is created on any gateway is served by all of them within 2 s."""
     one, other = await gateways.add(), await gateways.add()
     stored = await one.store.write(SHOP)
-    assert one.store.desired.stored(app_key("shop")) == stored
-    await until(lambda: get_app(other.store.desired, "shop") == SHOP)
-    assert other.store.desired.stored(app_key("shop")) == stored
+    assert one.store.state.stored(app_key("shop")) == stored
+    await until(lambda: get_app(other.store.state, "shop") == SHOP)
+    assert other.store.state.stored(app_key("shop")) == stored
     enrollment = Enrollment("shop-1", KEY, "eu-1", ("shop",))
     enrolled = await other.store.write(enrollment)
-    await until(lambda: one.store.desired.stored(enrollment_key("eu-1", "shop-1")) == enrolled)
+    await until(lambda: one.store.state.stored(enrollment_key("eu-1", "shop-1")) == enrolled)
     assert one.changes[-1].of(ENROLLMENTS) or one.changes[-1].of(TOKENS)
     digest = await gateways.agree()
     deleted = await one.store.delete(app_key("shop"))
     assert deleted == stored
-    await until(lambda: get_app(other.store.desired, "shop") is None)
+    await until(lambda: get_app(other.store.state, "shop") is None)
     assert await gateways.agree() != digest
     await one.store.delete(enrollment_key("eu-1", "shop-1"))
     assert int(await gateways.agree(), 16) == 0
     assert one.store.age == 0
-    assert list(one.store.faults()) == []
+    assert list(one.store.findings()) == []
 
 
 async def test_a_write_is_for_the_revision_that_it_saw(gateways: Gateways) -> None:
@@ -129,10 +129,10 @@ async def test_of_many_that_want_one_name_one_gets_it(gateways: Gateways) -> Non
     taken = [result for result in results if isinstance(result, NameTaken)]
     assert len(taken) == 280, [r for r in results if isinstance(r, StateUnavailable)][:3]
     await gateways.agree()
-    holders = {f"label-{n}": name_holder(stores[0].desired, f"label-{n}") for n in range(20)}
+    holders = {f"label-{n}": name_holder(stores[0].state, f"label-{n}") for n in range(20)}
     assert None not in holders.values()
     assert all(error.holder == holders[error.name] for error in taken)
-    assert stores[0].desired.contested == 0
+    assert stores[0].state.contested == 0
 
 
 @pytest.mark.usefixtures("steady_bus")
@@ -155,7 +155,7 @@ async def test_a_thousand_conflicting_writes(gateways: Gateways) -> None:
     await gateways.agree()
     for written in stored:
         for store in stores:
-            assert store.desired.stored(app_key(written.record.app_id)) == written  # type: ignore[attr-defined]
+            assert store.state.stored(app_key(written.record.app_id)) == written  # type: ignore[attr-defined]
     # Without a revision, the last write wins and none is partially applied.
     writes = [
         stores[number % 3].write(register(app_id=f"app-{number % 10}", limit=number + 1))
@@ -171,7 +171,7 @@ async def test_a_burst_is_one_change(gateways: Gateways) -> None:
     """Control plane: a burst of 3,000 changes is applied in a few swaps."""
     gateway = await gateways.add()
     await fill(await gateways.client(), many(3_000, 1))
-    await until(lambda: len(gateway.store.desired.records) == 3_000)
+    await until(lambda: len(gateway.store.state.records) == 3_000)
     assert len(gateway.changes) < 60
     started = await gateways.add()
     assert len(started.changes) == 1
@@ -186,10 +186,10 @@ async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
     await gateways.put(app_key("bad"), b"\xff")
     await gateways.put("zones.x", b"{}")
     await gateways.put("a", b"")
-    await until(lambda: gateway.store.desired.skipped == 4)
-    assert gateway.store.desired.newer == 1
+    await until(lambda: gateway.store.state.skipped == 4)
+    assert gateway.store.state.newer == 1
     told = "cannot read 4 of the records in the shared state: a, app bad, app new, ..."
-    assert told in faults_told(gateway.store.faults())[0]
+    assert told in faults_told(gateway.store.findings())[0]
     with pytest.raises(Conflict):
         await gateway.store.write(register(app_id="new"))
     with pytest.raises(Conflict):
@@ -201,9 +201,9 @@ async def test_what_cannot_be_read_is_kept_as_it_is(gateways: Gateways) -> None:
     # A corrupt record can be replaced or deleted.
     other = await gateways.add()
     assert await other.store.delete(app_key("bad")) is None
-    await until(lambda: gateway.store.desired.skipped == 3)
+    await until(lambda: gateway.store.state.skipped == 3)
     await gateways.put(app_key("new"), encode(register(app_id="new")))
-    await until(lambda: not any(one.store.desired.newer for one in (gateway, other)))
+    await until(lambda: not any(one.store.state.newer for one in (gateway, other)))
     await other.store.write(register(app_id="bad"))
     await gateways.agree()
 
@@ -214,10 +214,10 @@ async def test_two_records_that_contradict_each_other(gateways: Gateways) -> Non
     await one.store.write(SHOP)
     twin = register(app_id="twin", label="shop", hostnames=["www.shop.example", "twin.example"])
     await gateways.put(app_key("twin"), encode(twin))
-    await until(lambda: other.store.desired.contested == 2)
+    await until(lambda: other.store.state.contested == 2)
     await gateways.agree()
-    assert app_names(one.store.desired, twin) == (None, ("twin.example",))
-    assert "2 names are claimed by more than one app" in faults_told(one.store.faults())[0]
+    assert app_names(one.store.state, twin) == (None, ("twin.example",))
+    assert "2 names are claimed by more than one app" in faults_told(one.store.findings())[0]
     # Neither record can be rewritten while it claims the shared name, as its owner would change.
     for record, holder in ((register(app_id="shop", limit=1), "twin"), (twin, "shop")):
         changed = register(app_id=record.app_id, label="shop", limit=2)
@@ -225,7 +225,7 @@ async def test_two_records_that_contradict_each_other(gateways: Gateways) -> Non
             await one.store.write(changed)
         assert refused.value.holder == holder
     await one.store.write(register(app_id="twin", label="twin"))
-    await until(lambda: other.store.desired.contested == 0)
+    await until(lambda: other.store.state.contested == 0)
 
 
 async def test_the_bus_is_away(gateways: Gateways) -> None:
@@ -234,8 +234,8 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
     await gateway.store.write(SHOP)
     gateways.nats.kill()
     await until(lambda: not gateway.store.live)
-    assert get_app(gateway.store.desired, "shop") == SHOP
-    assert "changes are rejected" in faults_told(gateway.store.faults())[0]
+    assert get_app(gateway.store.state, "shop") == SHOP
+    assert "changes are rejected" in faults_told(gateway.store.findings())[0]
     assert gateway.store.age is not None
     for change in (
         gateway.store.write(register(app_id="x")),
@@ -247,14 +247,14 @@ async def test_the_bus_is_away(gateways: Gateways) -> None:
     await until(lambda: gateway.store.live)
     assert gateway.store.age == 0
     await gateway.store.write(register(app_id="x"))
-    assert get_app(gateway.store.desired, "shop") == SHOP
+    assert get_app(gateway.store.state, "shop") == SHOP
 
 
 async def test_what_was_written_while_we_were_away(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Control plane: nothing is lost when all gateways and NATS restart."""
-    monkeypatch.setattr("smartgw.state.view.MOST", PATIENCE)  # however slowly it catches up
+    monkeypatch.setattr("smartgw.state.view.MAX_BATCH_DELAY", PATIENCE)  # however slowly it catches up
     one, other = await gateways.add(), await gateways.add()
     await one.store.write(SHOP)
     await gateways.agree()
@@ -262,14 +262,14 @@ async def test_what_was_written_while_we_were_away(
     for number in range(20):
         await one.store.write(register(app_id=f"x-{number}"))
     await one.store.delete(app_key("shop"))
-    again = await gateways.add(restored=(other.store.desired, 0.0))
-    await until(lambda: again.store.desired.digest == one.store.desired.digest)
+    again = await gateways.add(restored=(other.store.state, 0.0))
+    await until(lambda: again.store.state.digest == one.store.state.digest)
     assert len(again.changes) == 1
     gateways.nats.kill()
     await gateways.nats.start_async()
     await until(lambda: one.store.live and again.store.live)
     started = await gateways.add()
-    assert started.store.desired.digest == one.store.desired.digest == again.store.desired.digest
+    assert started.store.state.digest == one.store.state.digest == again.store.state.digest
 
 
 async def test_a_frozen_bus_refuses_writes_in_time(gateways: Gateways) -> None:
@@ -292,20 +292,20 @@ async def test_whether_it_may_be_stored_is_told(
     """10.3: a write that was sent may have been stored, unless a reply says otherwise."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
-    monkeypatch.setattr("smartgw.state.store.LONGEST", 0.2 if way == "no time" else 8.0)
+    monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", 0.2 if way == "no time" else 8.0)
     gateway.store._kv.timeout = 0.1 if way == "no answer" else 2.0
-    monkeypatch.setattr("smartgw.state.store.ANSWER_TIMEOUT", gateway.store._kv.timeout)
+    monkeypatch.setattr("smartgw.state.store.RESPONSE_TIMEOUT", gateway.store._kv.timeout)
     answers = {"no JSON": b"?", "refused": b'{"error": {"err_code": 10077, "description": "full"}}'}
 
     async def answer(subject: str, *_: object, **__: object) -> Delivery:
         if way == "nobody":
-            raise Nobody("nobody answers there")
+            raise NoResponders("nobody answers there")
         return Delivery(subject, answers[way], "", b"")
 
     if way in ("no answer", "no time"):
         gateways.nats.freeze()
     else:
-        monkeypatch.setattr(gateway.store.requests, "ask", answer)
+        monkeypatch.setattr(gateway.store.requests, "request", answer)
     try:
         for change in (
             gateway.store.write(register(app_id="shop", hostnames=SHOP.hostnames, limit=9)),
@@ -337,7 +337,7 @@ async def test_the_state_of_an_app_reaches_its_policy(gateways: Gateways) -> Non
     """3.4: every gateway learns that an app is suspended or retired."""
     gateway = await gateways.add()
     await gateway.store.write(register(app_id="shop", state="retired"))
-    app = get_app(gateway.store.desired, "shop")
+    app = get_app(gateway.store.state, "shop")
     assert app is not None
     assert app.policy.state is AppState.RETIRED
     assert jetstream.stream(BUCKET) == "KV_smartgw"

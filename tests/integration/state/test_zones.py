@@ -17,7 +17,7 @@ from smartgw.state import jetstream
 from smartgw.state.desired import Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record, encode, key_of
-from smartgw_dns.zones.edits import Change, EditRefused, Why, apply, build, edit
+from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, apply, build, edit
 from smartgw_dns.zones.zone import RRset, Zone
 from smartgw_dns.zones.zone_storage import pack
 from tests.support.dns.zone_gateways import ORIGIN, ZoneGateway, same, start
@@ -130,11 +130,11 @@ async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
 
 async def _heard(gateways: list[ZoneGateway], revision: int) -> None:
     """Wait until all gateways have seen a revision."""
-    await until(lambda: all(one.store.desired.revision >= revision for one in gateways))
+    await until(lambda: all(one.store.state.revision >= revision for one in gateways))
 
 
 def _parts(gateway: ZoneGateway) -> set[str]:
-    keys = (key for key, _ in gateway.store.desired.records.items())
+    keys = (key for key, _ in gateway.store.state.records.items())
     return {key.rpartition(".")[2] for key in keys if key.startswith(f"{PARTS}.")}
 
 
@@ -154,14 +154,14 @@ async def test_a_zone_comes_into_force_when_all_of_it_is_there(pair: list[ZoneGa
         tuple((f"{number:016}",) for number in range(packed.count)),
     )
     await one.store.write(head)
-    await until(lambda: bool(one.zones.faults and other.zones.faults))
+    await until(lambda: bool(one.zones.errors and other.zones.errors))
     assert other.ask("www.z. A") == "NOERROR | AA | www.z. A 192.0.2.1"
-    for number, content in packed.places.items():
+    for number, content in packed.shards.items():
         part = ZonePart(ORIGIN, f"{number:016}", content)
         await one.store.write(part)
     for gateway in pair:
         await until(lambda gateway=gateway: gateway.ask("www.z. A").endswith(" 192.0.2.2"))  # type: ignore[misc]
-        assert not gateway.zones.faults
+        assert not gateway.zones.errors
 
 
 async def test_what_cannot_be_read_leaves_the_version_before_in_force(
@@ -178,13 +178,13 @@ async def test_what_cannot_be_read_leaves_the_version_before_in_force(
     for revision, value in enumerate(values, one.version().head.revision + 1):
         await client.publish(jetstream.subject(BUCKET, head_key(ORIGIN)), value)
         await _heard(pair, revision)
-        await until(lambda: bool(one.zones.faults and other.zones.faults))
+        await until(lambda: bool(one.zones.errors and other.zones.errors))
         assert one.ask("www.z. A") == other.ask("www.z. A") == "NOERROR | AA | www.z. A 192.0.2.1"
     with pytest.raises(Conflict):
         await one.change(address(1))
     await one.store.delete(head_key(ORIGIN))
     await until(lambda: other.ask("www.z. A") == "REFUSED")
-    assert not one.zones.faults
+    assert not one.zones.errors
     await client.close()
 
 
@@ -198,11 +198,11 @@ async def test_a_part_that_was_spoilt_is_written_anew(bus: Nats, pair: list[Zone
     for number in range(2):
         spoilt = min(one.version().record.parts)
         await client.publish(jetstream.subject(BUCKET, part_key(ORIGIN, spoilt)), b"garbage")
-        await until(lambda: bool(one.store.desired.skipped and other.store.desired.skipped))
+        await until(lambda: bool(one.store.state.skipped and other.store.state.skipped))
         await one.change(address(number))
         await same(pair, one.version().zone)
         await until(lambda: _parts(other) == one.version().record.parts)
-        assert not one.zones.faults
+        assert not one.zones.errors
     await client.close()
 
 
@@ -212,7 +212,7 @@ async def test_writes_without_the_bus_are_refused_and_what_is_in_force_stays(
     """7.5, 11.2: a change is either stored or rejected, and queries are still answered."""
     one, _ = pair
     await one.writer.put(None, large_zone("www A 192.0.2.1\n"))
-    monkeypatch.setattr("smartgw.state.store.ANSWER_TIMEOUT", 0.2)
+    monkeypatch.setattr("smartgw.state.store.RESPONSE_TIMEOUT", 0.2)
     one.store._kv.timeout = 0.2
     bus.kill()
     with pytest.raises(StateUnavailable):
@@ -232,7 +232,7 @@ async def test_what_a_killed_writer_left_goes_with_a_later_change(
     again = edit(made, [address(1)])
     await one.writer.put(one.version(), again)
     await until(lambda: _parts(one) == one.version().record.parts | {"0" * 16})
-    monkeypatch.setattr(store, "ABANDONED", -1.0)
+    monkeypatch.setattr(store, "ORPHAN_AGE_SECONDS", -1.0)
     await one.writer.put(one.version(), edit(again, [address(2)]))
     await until(lambda: _parts(other) == one.version().record.parts)
     assert key_of(left) == part_key(ORIGIN, "0" * 16)
@@ -261,7 +261,7 @@ async def test_unused_parts_go_when_the_store_is_back(
         await until(lambda: tried)
         if restored:
             await other.store.write(version.record)
-    await until(lambda: not one.writer._sweeping)
+    await until(lambda: not one.writer._cleanup_tasks)
     assert _parts(one) == (version.record.parts if restored else set())
 
 
@@ -282,7 +282,7 @@ async def test_the_parts_of_what_may_be_stored_stay(
     with pytest.raises(asyncio.CancelledError):
         await one.writer.put(None, large_zone())
     await until(lambda: other.ask("h1.z. A").startswith("NOERROR"))
-    assert not one.writer._sweeping
+    assert not one.writer._cleanup_tasks
     assert _parts(other) == other.version().record.parts
 
 
@@ -306,11 +306,11 @@ async def test_a_zone_with_too_many_parts_is_refused_before_one_is_written(
 ) -> None:
     """8.6: a zone of any size is either stored or rejected as too large."""
     one, _ = pair
-    monkeypatch.setattr(store, "LARGEST", 600)
+    monkeypatch.setattr(store, "MAX_MESSAGE_BYTES", 600)
     await one.writer.put(None, zone("www A 192.0.2.1\n"))
     with pytest.raises(EditRefused) as refused:
         await one.writer.put(one.version(), apply(zone(""), large(20_000)))
-    assert refused.value.why is Why.ZONE_TOO_LARGE
+    assert refused.value.rule is ZoneRule.ZONE_TOO_LARGE
     assert one.ask("www.z. A") == "NOERROR | AA | www.z. A 192.0.2.1"
     assert _parts(one) == set()
 
@@ -321,16 +321,16 @@ async def test_what_cannot_be_made_is_not_tried_again_and_again(
     """8.6: a large zone with corrupt parts is attempted only once until it is rewritten."""
     one, other = pair
     makings: list[bytes] = []
-    make = catalog._whole
+    make = catalog._build_full
 
     def counted(head: ZoneHead, contents: Contents) -> Zone:
         makings.append(head.origin)
         return make(head, contents)
 
-    monkeypatch.setattr(catalog, "_whole", counted)
+    monkeypatch.setattr(catalog, "_build_full", counted)
     made = large_zone("www A 192.0.2.1\n")
     packed = pack(made)
-    parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.places.items()]
+    parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.shards.items()]
     head = ZoneHead(
         ORIGIN,
         made.serial,
@@ -342,7 +342,7 @@ async def test_what_cannot_be_made_is_not_tried_again_and_again(
     for part in parts:
         await one.store.write(part)
     await one.store.write(head)
-    await until(lambda: all(gateway.zones.faults for gateway in pair))
+    await until(lambda: all(gateway.zones.errors for gateway in pair))
     # A later small zone is built after any pending retries.
     for number in range(3):
         await one.writer.put(None, build(wire(f"s{number}."), _small(f"s{number}.")))
@@ -351,7 +351,7 @@ async def test_what_cannot_be_made_is_not_tried_again_and_again(
     assert makings.count(ORIGIN) == 2
     await one.store.write(replace(head, records=made.records))
     await same(pair, made)
-    assert not one.zones.faults
+    assert not one.zones.errors
 
 
 async def test_a_fault_of_ours_in_one_zone_keeps_no_other_away(
@@ -362,25 +362,25 @@ async def test_a_fault_of_ours_in_one_zone_keeps_no_other_away(
     for name in ("a.", "bad.", "z."):
         await one.writer.put(None, build(wire(name), _small(name)))
     await one.stop()
-    make = catalog._whole
+    make = catalog._build_full
 
     def failing(head: ZoneHead, contents: Contents) -> Zone:
         if head.origin == wire("bad."):
             raise KeyError(head.origin)
         return make(head, contents)
 
-    monkeypatch.setattr(catalog, "_whole", failing)
+    monkeypatch.setattr(catalog, "_build_full", failing)
     late = ZoneGateway(one.servers, name="late")
     await late.start()
     try:
         for name in ("a.", "z."):
             assert late.ask(f"www.{name} A") == f"NOERROR | AA | www.{name} A 0.0.0.1"
-        assert late.zones.faults.keys() == {wire("bad.")}
+        assert late.zones.errors.keys() == {wire("bad.")}
         assert late.ask("www.bad. A") == "SERVFAIL"
         assert late.zones.count == 2
-        assert late.zones.faults[wire("bad.")].startswith("internal error: KeyError")
+        assert late.zones.errors[wire("bad.")].startswith("internal error: KeyError")
         monkeypatch.undo()
-        late.zones.follow(late.store.desired, [wire("bad.")])
+        late.zones.apply(late.store.state, [wire("bad.")])
         await until(lambda: late.ask("www.bad. A").startswith("NOERROR"))
         assert late.zones.count == 3
     finally:
@@ -411,16 +411,16 @@ async def test_what_takes_long_to_make_holds_no_traffic_up(
 ) -> None:
     """8.6: a large zone is built off the event loop, even on an update or with a false size."""
     one, _ = pair
-    check, threads = catalog._checked, list[threading.Thread]()
+    check, threads = catalog._verify, list[threading.Thread]()
 
     def checked(made: Zone, head: ZoneHead) -> Zone:
         threads.append(threading.current_thread())
         return check(made, head)
 
-    monkeypatch.setattr(catalog, "_checked", checked)
+    monkeypatch.setattr(catalog, "_verify", checked)
     first = large_zone()
     packed = pack(first)
-    parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.places.items()]
+    parts = [ZonePart(ORIGIN, f"{number:016}", each) for number, each in packed.shards.items()]
     names = tuple((part.name,) for part in parts)
     lying = ZoneHead(ORIGIN, first.serial, first.records, 0, packed.lead, names)
     for part in parts:
@@ -444,12 +444,12 @@ async def test_many_small_zones_are_in_force_at_once(
     # However slow the writes are, the other gateway sees them as a single batch.
     heard: list[bytes] = []
     with monkeypatch.context() as patch:
-        patch.setattr(other.zones, "follow", lambda _, names: heard.extend(names))
+        patch.setattr(other.zones, "apply", lambda _, names: heard.extend(names))
         await asyncio.gather(*(one.writer.put(None, made) for made in zones))
         await until(lambda: len(heard) == 300)
-    monkeypatch.setattr(catalog, "GATHER", PATIENCE)
+    monkeypatch.setattr(catalog, "PUBLISH_SECONDS", PATIENCE)
     before = other.catalogs
-    other.zones.follow(other.store.desired, heard)
+    other.zones.apply(other.store.state, heard)
     await until(lambda: len(list(other.zones.catalog)) == 300)
     assert other.catalogs == before + 1
     assert one.zones.records == 900

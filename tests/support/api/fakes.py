@@ -19,14 +19,14 @@ from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.heartbeat import (
     GatewayReport,
     Presence,
-    ReportBook,
+    ReportTable,
     ReportedProblem,
     SharedProblem,
 )
-from smartgw.control.health.history import Course
+from smartgw.control.health.history import TrackedProblem
 from smartgw.control.health.monitor import HealthMonitor
 from smartgw.control.health.queries import GatewayQueries
-from smartgw.control.sync.acks import GatewayAnswers
+from smartgw.control.sync.acks import AckResults
 from smartgw.features.changes.feature import ChangesFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.service import Nameserver
@@ -34,12 +34,12 @@ from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import host_sections, hosts_by_state
-from smartgw.proxy.explain import Question
+from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
-from smartgw.state.desired import Desired
-from smartgw.state.interface import DurableState
+from smartgw.state.desired import ConfigState
+from smartgw.state.interface import StateStore
 from smartgw_hosts.registry.records import HostRecord, HostState
 
 
@@ -78,7 +78,7 @@ class FakeReadiness:
 
 
 @dataclass(slots=True)
-class FakeLeaving:
+class FakeDrain:
     phase: Phase = Phase.SERVING
     final: bool = False
 
@@ -91,7 +91,7 @@ class FakeLeaving:
         return not self.final
 
 
-REFUSED: Mapping[str, Any] = {
+REJECTED_EXPLANATION: Mapping[str, Any] = {
     "outcome": "refused",
     "status": 503,
     "reason": "no_upstream",
@@ -136,27 +136,27 @@ def memory_meter() -> Meter:
 class FakeHeartbeat:
     """Heartbeat reports of a single gateway, unless a test adds `others`."""
 
-    problems_of: Callable[[], Sequence[Course]]
+    problems_of: Callable[[], Sequence[TrackedProblem]]
     connected: bool = True
     others: list[Presence] = field(default_factory=list)
     queries: GatewayQueries | None = None
     unreachable: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     reporters: list[object] = field(default_factory=list)
-    book: ReportBook = field(default_factory=ReportBook)
-    bus: None = None
+    reports: ReportTable = field(default_factory=ReportTable)
+    nats: None = None
 
     def problems(self) -> list[SharedProblem]:
-        return [SharedProblem(ReportedProblem.of(one), ("east/g1",)) for one in self.problems_of()]
+        return [SharedProblem(ReportedProblem.of(problem), ("east/g1",)) for problem in self.problems_of()]
 
     def presence(self) -> list[Presence]:
         return self.others
 
-    def sharing(self) -> list[tuple[GatewayReport, bool]]:
+    def state_peers(self) -> list[tuple[GatewayReport, bool]]:
         return self.gateways()
 
     def gateways(self) -> list[tuple[GatewayReport, bool]]:
-        facts = {"gateway": "g1", "cluster": "east", "version": "1", "revision": None}
-        report = {**facts, "mode": "live", "leaving": False, "problems": ()}
+        identity = {"gateway": "g1", "cluster": "east", "version": "1", "revision": None}
+        report = {**identity, "mode": "live", "leaving": False, "problems": ()}
         return [(GatewayReport.model_validate(report), True)]
 
 
@@ -165,22 +165,22 @@ class FakeGateway:
     """A context for the real features, with these fields in place of their services."""
 
     changes: ChangeLog = field(default_factory=ChangeLog)
-    leaving: FakeLeaving = field(default_factory=FakeLeaving)
+    drain: FakeDrain = field(default_factory=FakeDrain)
     refreshed: int = 0
     all_hosts: list[FakeHost] = field(default_factory=list)
-    now_ready: FakeReadiness = field(default_factory=FakeReadiness)
+    current_readiness: FakeReadiness = field(default_factory=FakeReadiness)
     broken: bool = False
-    durable: DurableState | None = None
+    store: StateStore | None = None
     domains: DomainWatcher | None = None
     settings: Settings = SETTINGS
     rates: RateLimitsConfig = field(default_factory=RateLimitsConfig)
-    explained: Mapping[str, Any] = field(default_factory=lambda: REFUSED)
+    explained: Mapping[str, Any] = field(default_factory=lambda: REJECTED_EXPLANATION)
     meter: Meter = field(default_factory=lambda: memory_meter())
     dns: Nameserver = field(default_factory=lambda: Nameserver(SETTINGS, (), None, None))
     shown: Mapping[str, Any] = field(default_factory=lambda: SHOWN)
 
     def __post_init__(self) -> None:
-        self.heartbeat = FakeHeartbeat(lambda: self.monitor.history.courses)
+        self.heartbeat = FakeHeartbeat(lambda: self.monitor.history.tracked)
         self.monitor: HealthMonitor = HealthMonitor(cast(Context, self))
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -202,13 +202,13 @@ class FakeGateway:
         self.audit = audit
         self.health = self.data_plane = self
         self.local = SimpleNamespace(proxy=SimpleNamespace(limits=self))
-        self.readiness = SimpleNamespace(check=lambda: self.now_ready)
+        self.readiness = SimpleNamespace(check=lambda: self.current_readiness)
         self.handover = SimpleNamespace()
         self.listeners = SimpleNamespace(dns=())
         self.nats = SimpleNamespace(buckets=[])
-        self.acks = SimpleNamespace(wait=AsyncMock(return_value=GatewayAnswers(["east/g1"])))
-        self.acceptance = SimpleNamespace(desired=Desired())
-        self.desired = None
+        self.acks = SimpleNamespace(wait=AsyncMock(return_value=AckResults(["east/g1"])))
+        self.applier = SimpleNamespace(desired=ConfigState())
+        self.state = None
         self.api = Api(context)
         self.features = [self.feature(cls) for cls in feature_classes()]
         self.feature(HostsFeature).known = cast(Any, FakeKnownHosts(self))
@@ -232,7 +232,7 @@ class FakeGateway:
     async def in_force(self) -> None:
         pass
 
-    async def explain(self, question: Question) -> dict[str, Any] | None:
+    async def explain(self, question: ExplainRequest) -> dict[str, Any] | None:
         return None if self.broken else dict(self.explained)
 
     def metrics(self) -> Iterable[Family]:
@@ -255,8 +255,8 @@ class FakeKnownHosts:
         return self.find(host_id) is not None
 
 
-def api_of(gateway: FakeGateway, auth: AuthConfig | None = None) -> tuple[Api, Credentials]:
+def make_fake_api(gateway: FakeGateway, auth: AuthConfig | None = None) -> tuple[Api, Credentials]:
     """Create the API for a fake gateway, with change auditing enabled."""
     credentials = Credentials(auth or AuthConfig(), Operator())
-    audit = Audit("off", "g1", "east", on_change=gateway.changes.note)
+    audit = Audit("off", "g1", "east", on_change=gateway.changes.record)
     return gateway.make_api(credentials, audit), credentials

@@ -25,19 +25,19 @@ def b64(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def key_of(kid: str) -> Ed25519PrivateKey:
+def signing_key(kid: str) -> Ed25519PrivateKey:
     """Derive a deterministic key from a key ID."""
     return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(kid.encode()).digest())
 
 
-def raw(kid: str) -> bytes:
+def raw_public_key(kid: str) -> bytes:
     """Return the 32 raw bytes of the public key."""
-    return key_of(kid).public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+    return signing_key(kid).public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
 
 def key_set(*kids: str) -> bytes:
     """Return a JWK set with these keys."""
-    keys = [{"kty": "OKP", "crv": "Ed25519", "x": b64(raw(kid)), "kid": kid} for kid in kids]
+    keys = [{"kty": "OKP", "crv": "Ed25519", "x": b64(raw_public_key(kid)), "kid": kid} for kid in kids]
     return json.dumps({"keys": keys}).encode()
 
 
@@ -46,43 +46,43 @@ def token(role: str = "service", *, kid: str = "k1", **changes: Any) -> str:
     now = time.time()
     claims = {"iss": NAME, "aud": AUDIENCE, "sub": "tests", "exp": now + 600, "role": role}
     claims = {name: value for name, value in {**claims, **changes}.items() if value is not None}
-    return jwt.encode(claims, key_of(kid), "EdDSA", headers={"kid": kid})
+    return jwt.encode(claims, signing_key(kid), "EdDSA", headers={"kid": kid})
 
 
-def by_hand(header: Mapping[str, Any], claims: Mapping[str, Any], secret: bytes | None) -> str:
+def build_raw_token(header: Mapping[str, Any], claims: Mapping[str, Any], secret: bytes | None) -> str:
     """Build a token with any header, signed with HMAC-SHA256, or unsigned without `secret`."""
     signed = ".".join(b64(json.dumps(part).encode()) for part in (header, claims))
     mac = b"" if secret is None else hmac.new(secret, signed.encode(), hashlib.sha256).digest()
     return f"{signed}.{b64(mac)}"
 
 
-def forged() -> dict[str, list[str]]:
+def forged_credentials() -> dict[str, list[str]]:
     """Return invalid Authorization headers, keyed by what is wrong with them."""
     claims = {"iss": NAME, "aud": AUDIENCE, "sub": "tests", "exp": 1 << 36, "role": "service"}
-    public = key_of("k1").public_key()
+    public = signing_key("k1").public_key()
     pem = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
-    stranger = jwt.encode(claims, key_of("stranger"), "EdDSA", headers={"kid": "k1"})
-    good = token()
-    head, payload, _ = good.split(".")
+    wrong_key_token = jwt.encode(claims, signing_key("stranger"), "EdDSA", headers={"kid": "k1"})
+    valid_token = token()
+    head, payload, _ = valid_token.split(".")
     return {
         "none": [],
         "empty": [""],
         "basic": ["Basic dGVzdHM6dGVzdHM="],
         "no token": ["Bearer"],
         "garbage": ["Bearer a.b.c"],
-        "forged": [f"Bearer {stranger}"],
-        "altered": [f"Bearer {head}.{payload[:-2]}AA.{good.split('.')[2]}"],
+        "forged": [f"Bearer {wrong_key_token}"],
+        "altered": [f"Bearer {head}.{payload[:-2]}AA.{valid_token.split('.')[2]}"],
         "unsigned": [f"Bearer {head}.{payload}."],
         "expired": [f"Bearer {token(exp=time.time() - 3600)}"],
         "not yet": [f"Bearer {token(nbf=time.time() + 3600)}"],
         "wrong audience": [f"Bearer {token(aud='other')}"],
         "wrong issuer": [f"Bearer {token(iss='https://evil.example')}"],
-        "alg none": [f"Bearer {by_hand({'alg': 'none', 'kid': 'k1'}, claims, None)}x"],
+        "alg none": [f"Bearer {build_raw_token({'alg': 'none', 'kid': 'k1'}, claims, None)}x"],
         "HS256 with the public key": [
-            f"Bearer {by_hand({'alg': 'HS256', 'kid': 'k1'}, claims, raw('k1'))}"
+            f"Bearer {build_raw_token({'alg': 'HS256', 'kid': 'k1'}, claims, raw_public_key('k1'))}"
         ],
-        "HS256 with its PEM": [f"Bearer {by_hand({'alg': 'HS256', 'kid': 'k1'}, claims, pem)}"],
-        "twice": [f"Bearer {good}", f"Bearer {good}"],
+        "HS256 with its PEM": [f"Bearer {build_raw_token({'alg': 'HS256', 'kid': 'k1'}, claims, pem)}"],
+        "twice": [f"Bearer {valid_token}", f"Bearer {valid_token}"],
         "session": [f"Bearer {token('session')}"],
     }
 

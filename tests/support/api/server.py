@@ -12,11 +12,11 @@ from smartgw.control.api.server import serve_on
 
 @asynccontextmanager
 async def serving(
-    application: web.Application, waits: TimeoutsConfig | None = None, most: int = 100
+    application: web.Application, timeouts: TimeoutsConfig | None = None, max_connections: int = 100
 ) -> AsyncIterator[str]:
     """Serve the application on loopback and yield its `host:port`."""
     with socket.create_server(("127.0.0.1", 0)) as sock:
-        runner = await serve_on(application, sock, waits or TimeoutsConfig(), most)
+        runner = await serve_on(application, sock, timeouts or TimeoutsConfig(), max_connections)
         try:
             yield f"127.0.0.1:{sock.getsockname()[1]}"
         finally:

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 from tests.support.api import issuer as issuing
 from tests.support.gateway import Gateway
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 
 
 class Service:
@@ -18,33 +18,33 @@ class Service:
         self.gateway = gateway
         self.token = issuing.token(exp=1 << 34)
 
-    def call(self, method: str, path: str, body: object = None, *fields: str) -> Answer:
+    def call(self, method: str, path: str, body: object = None, *headers: str) -> RawResponse:
         """Send an API request and return the response."""
-        sent = [f"Authorization: Bearer {self.token}", *fields]
+        request_headers = [f"Authorization: Bearer {self.token}", *headers]
         data = b""
         if body is not None:
             data = json.dumps(body).encode()
-            sent.append("Content-Type: application/json")
-        return self.gateway.ask(issuing.API, path, method, *sent, body=data)
+            request_headers.append("Content-Type: application/json")
+        return self.gateway.request(issuing.API, path, method, *request_headers, body=data)
 
-    def put(self, app_id: str, **members: Any) -> dict[str, Any]:
+    def put(self, app_id: str, **app_fields: Any) -> dict[str, Any]:
         """Register an app or replace its settings."""
-        answer = self.call("PUT", f"/api/v3/apps/{app_id}", members)
-        assert answer.status in (200, 201), answer.body
-        app: dict[str, Any] = json.loads(answer.body)
+        response = self.call("PUT", f"/api/v3/apps/{app_id}", app_fields)
+        assert response.status in (200, 201), response.body
+        app: dict[str, Any] = json.loads(response.body)
         return app
 
-    def explain(self, host: str, **asked: str) -> dict[str, Any]:
+    def explain(self, host: str, **params: str) -> dict[str, Any]:
         """Return the gateway's explanation of how it would handle a request."""
-        answer = self.call("GET", f"/api/v3/explain?{urlencode({'host': host, **asked})}")
-        assert answer.status == 200, answer.body
-        found: dict[str, Any] = json.loads(answer.body)
-        return found
+        response = self.call("GET", f"/api/v3/explain?{urlencode({'host': host, **params})}")
+        assert response.status == 200, response.body
+        explanation: dict[str, Any] = json.loads(response.body)
+        return explanation
 
 
-def reason(answer: Answer) -> str | None:
+def reason(response: RawResponse) -> str | None:
     """Return the reason of a gateway error, or None for any other response."""
     try:
-        return str(json.loads(answer.body)["error"]["reason"])
+        return str(json.loads(response.body)["error"]["reason"])
     except (ValueError, LookupError, TypeError):
         return None

@@ -19,30 +19,30 @@ class Store(MemoryStore):
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
         stored = await super().write(record, expect)
-        self._tell()
+        self._apply_zones()
         return stored
 
     async def delete(self, key: str, expect: int | None = None) -> Stored | None:
         stored = await super().delete(key, expect)
-        self._tell()
+        self._apply_zones()
         return stored
 
-    def _tell(self) -> None:
-        known = {zone.origin for zone in self.dns.zones.catalog}
-        self.dns.zones.follow(
-            self.desired, known | {head.origin for head in self.desired.all_of(ZoneHead)}
+    def _apply_zones(self) -> None:
+        known_origins = {zone.origin for zone in self.dns.zones.catalog}
+        self.dns.zones.apply(
+            self.state, known_origins | {head.origin for head in self.state.all_of(ZoneHead)}
         )
 
 
-def with_vault(folder: Path, first: str = "vault", second: str | None = None) -> Settings:
+def with_encryption(folder: Path, first: str = "vault", second: str | None = None) -> Settings:
     """Return settings with encryption keys of these names."""
-    vault = EncryptionConfig(
+    encryption = EncryptionConfig(
         key_file=seed_file(folder / f"{first}.first", first),
         secondary_key_file=None
         if second is None
         else seed_file(folder / f"{second}.second", second),
     )
-    return SETTINGS.model_copy(update={"encryption": vault})
+    return SETTINGS.model_copy(update={"encryption": encryption})
 
 
 def with_zones(
@@ -52,5 +52,5 @@ def with_zones(
     store = store or Store()
     dns = store.dns = Nameserver(settings, (), store, None)
     dns.zones.start()
-    dns.zones.follow(store.desired, changed_zones(store.desired.whole()))
+    dns.zones.apply(store.state, changed_zones(store.state.full_diff()))
     return store, dns

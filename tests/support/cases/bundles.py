@@ -20,22 +20,22 @@ from tests.support.tenant_gateways import FileSource, Platform, gateway_apart, p
 
 def bundles(folder: Path) -> Iterator[Outcome]:
     """16.6: A remote gateway's verdict on each bundle. It is reused until it accepts one."""
-    told = json.loads((folder / "bundles.json").read_text())
-    cases = told["bundles"]
-    cluster, marked = Cluster(told["cluster"], enrolled=1), None
-    with ExitStack() as whole, ExitStack() as present:
-        whole.callback(cluster.stop)
-        for case in sorted(cases, key=lambda one: (_mark(one), one["reason"] is None)):
-            if _mark(case) != marked:
-                present.close()
-                source = present.enter_context(FileSource())
-                gateway = gateway_apart(cluster, {**told, "token": "any"}, [source.url])
-                present.callback(gateway.stop)
+    manifest = json.loads((folder / "bundles.json").read_text())
+    cases = manifest["bundles"]
+    cluster, current_marker = Cluster(manifest["cluster"], enrolled=1), None
+    with ExitStack() as outer_stack, ExitStack() as gateway_stack:
+        outer_stack.callback(cluster.stop)
+        for case in sorted(cases, key=lambda entry: (_generation_marker(entry), entry["reason"] is None)):
+            if _generation_marker(case) != current_marker:
+                gateway_stack.close()
+                source = gateway_stack.enter_context(FileSource())
+                gateway = gateway_apart(cluster, {**manifest, "token": "any"}, [source.url])
+                gateway_stack.callback(gateway.stop)
                 (gateway.folder / "state").mkdir()
-                (gateway.folder / "state/desired.generation").write_text(_mark(case))
+                (gateway.folder / "state/desired.generation").write_text(_generation_marker(case))
                 gateway.spawn()
             reason = source.verdict((folder / case["file"]).read_bytes())
-            marked = None if reason in (None, "missing_plugin") else _mark(case)
+            current_marker = None if reason in (None, "missing_plugin") else _generation_marker(case)
             yield (
                 case["file"],
                 (case["verdict"], case["reason"]),
@@ -43,7 +43,7 @@ def bundles(folder: Path) -> Iterator[Outcome]:
             )
 
 
-def _mark(case: Mapping[str, Any]) -> str:
+def _generation_marker(case: Mapping[str, Any]) -> str:
     """Return the file contents of a gateway that has already seen the case's generation."""
     return f"{case['seen']} {case.get('seen_version') or '-'}\n"
 
@@ -51,10 +51,10 @@ def _mark(case: Mapping[str, Any]) -> str:
 def rights(folder: Path) -> Iterator[Outcome]:
     """16.16: The response status of each action."""
     with platform_of() as platform:
-        yield from rights_at(platform, folder)
+        yield from check_permissions(platform, folder)
 
 
-def rights_at(platform: Platform, folder: Path) -> Iterator[Outcome]:
+def check_permissions(platform: Platform, folder: Path) -> Iterator[Outcome]:
     """Create a resource for each case and perform the case's action on it."""
     for number, case in enumerate(lines(folder / "rights.jsonl")):
         claims, tenant, name = case["token"], case["tenant"], f"case-{number}"
@@ -67,26 +67,26 @@ def rights_at(platform: Platform, folder: Path) -> Iterator[Outcome]:
             case "read" | "write":
                 path, body = (f"apps/{name}", {"tenant": tenant}) if tenant else ("plugins", {})
                 platform.done("PUT", path, body)
-                method, sent = ("GET", None) if case["act"] == "read" else ("PUT", body)
-                told = platform.call(method, path, sent, token)
+                method, request_body = ("GET", None) if case["act"] == "read" else ("PUT", body)
+                manifest = platform.call(method, path, request_body, token)
             case "gateways" if tenant:
                 platform.done("PUT", f"remote-gateways/{name}", {"tenants": [tenant]})
-                told = platform.call("POST", f"remote-gateways/{name}/rotate", token=token)
+                manifest = platform.call("POST", f"remote-gateways/{name}/rotate", token=token)
             case "gateways":
-                told = platform.call("GET", "bundle", token=token)
+                manifest = platform.call("GET", "bundle", token=token)
             case act:
                 apps, plugins = (
                     {name: {"tenant": tenant}},
                     [{"body_limit": {"max_bytes": number + 1}}],
                 )
                 change = {"apps": apps} if tenant else {"plugins": plugins}
-                made = platform.done("POST", "changes", {**change, "rollout": "canary"})
-                path = f"rollouts/{made['rollout']['id']}"
-                told = platform.call(
+                created = platform.done("POST", "changes", {**change, "rollout": "canary"})
+                path = f"rollouts/{created['rollout']['id']}"
+                manifest = platform.call(
                     "POST", f"{path}/{'abort' if act == 'rollout' else act}", token=token
                 )
                 platform.call("POST", f"{path}/abort")
-        yield json.dumps(case), case["status"], told.status
+        yield json.dumps(case), case["status"], manifest.status
 
 
 if __name__ == "__main__":

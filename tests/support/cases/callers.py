@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from smartgw.base.errors import ANSWERS
+from smartgw.base.errors import ERROR_SPECS
 from smartgw.base.jwks import parse_keys
-from smartgw.features.apps.terms import read_terms
-from smartgw.proxy.auth.api_keys import ApiKey, id_in, judge_key, may_use
-from smartgw.proxy.auth.jwt import Issuer, Refusal, Role, consumer_of, judge, refused
-from smartgw.routing.access_policy import OPEN
-from smartgw.routing.consumer import CallerRefusal, may_ask
-from smartgw.routing.credentials import shown, without_keys
+from smartgw.features.apps.terms import read_access_policy
+from smartgw.proxy.auth.api_keys import ApiKey, parse_key_id, verify_key, scopes_allow
+from smartgw.proxy.auth.jwt import Issuer, Refusal, Role, authorize_consumer, verify_token, to_caller_refusal
+from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.consumer import CallerRefusal, may_use_model
+from smartgw.routing.credentials import extract_credential, without_keys
 from smartgw_hosts.protocol.enrollment import allows
 from tests.support.cases.domains import Outcome, lines
 
@@ -24,17 +24,17 @@ SKEW = 30.0
 def keys(folder: Path) -> Iterator[Outcome]:
     """14.4, 14.8: Which API keys are well formed and grant access to an app."""
     for case in lines(folder / "keys.jsonl"):
-        key_id = id_in(case["text"])
+        key_id = parse_key_id(case["text"])
         if "record" not in case:
-            yield name_of(case), case["want"], {"id": key_id}
+            yield case_name(case), case["want"], {"id": key_id}
             continue
-        key = None if case["record"] is None else key_of(case["record"])
-        known = key if key is not None and key.key_id == key_id else None
-        found = judge_key(case["text"], known, case["app"], case["tenant"], case["now"])
-        yield name_of(case), case["want"], told(found)
+        key = None if case["record"] is None else api_key_from(case["record"])
+        stored_key = key if key is not None and key.key_id == key_id else None
+        result = verify_key(case["text"], stored_key, case["app"], case["tenant"], case["now"])
+        yield case_name(case), case["want"], client_error(result)
 
 
-def key_of(record: Mapping[str, Any]) -> ApiKey:
+def api_key_from(record: Mapping[str, Any]) -> ApiKey:
     """Build the API key that a case describes."""
     before = record.get("before")
     return ApiKey(
@@ -51,20 +51,20 @@ def key_of(record: Mapping[str, Any]) -> ApiKey:
 def fields(folder: Path) -> Iterator[Outcome]:
     """14.6, 14.20: The credential extracted from a request, and the headers forwarded."""
     for case in lines(folder / "fields.jsonl"):
-        sent = [f"{name}: {value}".encode() for name, value in case["fields"]]
-        terms = read_terms({"callers": case["callers"]}) or OPEN
-        got: dict[str, Any]
-        if terms.asks:
-            found = shown(sent)
-            credential, passing = found.credential, found.lines
-            if not found.valid or (credential is None and not terms.anyone):
-                yield name_of(case), case["want"], {"status": 401}
+        header_lines = [f"{name}: {value}".encode() for name, value in case["fields"]]
+        access = read_access_policy({"callers": case["callers"]}) or OPEN_ACCESS
+        actual: dict[str, Any]
+        if access.checks_credentials:
+            result = extract_credential(header_lines)
+            credential, forwarded = result.credential, result.lines
+            if not result.valid or (credential is None and not access.anyone):
+                yield case_name(case), case["want"], {"status": 401}
                 continue
-            got = {"credential": None if credential is None else credential.decode()}
+            actual = {"credential": None if credential is None else credential.decode()}
         else:
-            got, passing = {"credential": None}, without_keys(sent)
-        got["host_gets"] = [line.decode().split(": ", 1) for line in passing]
-        yield name_of(case), case["want"], got
+            actual, forwarded = {"credential": None}, without_keys(header_lines)
+        actual["host_gets"] = [line.decode().split(": ", 1) for line in forwarded]
+        yield case_name(case), case["want"], actual
 
 
 def tokens(folder: Path) -> Iterator[Outcome]:
@@ -75,26 +75,26 @@ def tokens(folder: Path) -> Iterator[Outcome]:
     issuers = {
         name: Issuer(
             name,
-            told["audience"],
+            issuer["audience"],
             frozenset((Role.CALLER,)),
-            parse_keys(json.dumps(told["jwks"]).encode()),
-            told["role_claim"],
+            parse_keys(json.dumps(issuer["jwks"]).encode()),
+            issuer["role_claim"],
         )
-        for name, told in json.loads((folder / "issuers.json").read_text()).items()
+        for name, issuer in json.loads((folder / "issuers.json").read_text()).items()
     }
     for case in cases:
-        terms = read_terms({"callers": case["callers"]})
-        assert terms is not None
-        caller = judge(case["token"], issuers, now=case["now"], skew=SKEW)
-        found = (
-            refused(caller)
+        access = read_access_policy({"callers": case["callers"]})
+        assert access is not None
+        caller = verify_token(case["token"], issuers, now=case["now"], skew=SKEW)
+        result = (
+            to_caller_refusal(caller)
             if isinstance(caller, Refusal)
-            else consumer_of(caller, terms, optional=False)
+            else authorize_consumer(caller, access, optional=False)
         )
-        if isinstance(found, CallerRefusal):
-            yield name_of(case), case["want"], {**told(found), "caller": None}
+        if isinstance(result, CallerRefusal):
+            yield case_name(case), case["want"], {**client_error(result), "caller": None}
         else:
-            yield name_of(case), case["want"], {**told(None), "caller": [found.issuer, found.name]}
+            yield case_name(case), case["want"], {**client_error(None), "caller": [result.issuer, result.name]}
 
 
 def scopes(folder: Path) -> Iterator[Outcome]:
@@ -102,19 +102,19 @@ def scopes(folder: Path) -> Iterator[Outcome]:
     for case in lines(folder / "scopes.jsonl"):
         key, model = case["key"], case["model"]
         method, target = case["method"].encode(), case["target"].encode()
-        may = allows(tuple(key["apps"]), case["app"]) and may_use(key["scopes"], method, target)
+        allowed = allows(tuple(key["apps"]), case["app"]) and scopes_allow(key["scopes"], method, target)
         consumer = ApiKey("", "", (), models=tuple(key["models"])).consumer
-        may = may and (model is None or may_ask(consumer, model))
-        yield name_of(case), case["want"], 200 if may else 403
+        allowed = allowed and (model is None or may_use_model(consumer, model))
+        yield case_name(case), case["want"], 200 if allowed else 403
 
 
-def told(refusal: CallerRefusal | None) -> dict[str, Any]:
+def client_error(refusal: CallerRefusal | None) -> dict[str, Any]:
     """Return the rejection as the client sees it."""
     if refusal is None:
         return {"status": 200, "reason": None}
-    return {"status": ANSWERS[refusal.reason].status, "reason": refusal.reason.value}
+    return {"status": ERROR_SPECS[refusal.reason].status, "reason": refusal.reason.value}
 
 
-def name_of(case: Mapping[str, Any]) -> str:
+def case_name(case: Mapping[str, Any]) -> str:
     """Return the name of a case for failure reports."""
     return f"{case['id']} {case['why']}"

@@ -8,14 +8,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from smartgw.features.apps.terms import read_terms
+from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_operation
 from smartgw.features.metering.data.plan import plan
 from smartgw.features.metering.data.usage import UsageReader, settle
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
-from smartgw.proxy.limits.filter import check_of
+from smartgw.proxy.limits.filter import to_redis_check
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.routing.access_policy import UnitBudgets
@@ -31,84 +31,84 @@ def operations(folder: Path) -> Iterator[Outcome]:
     """14.10: Which operations an app supports, and their cost."""
     for case in lines(folder / "operations.jsonl"):
         llm = {"llm": {"paths": case["paths"]}} if case["protocol"] == "llm" else {}
-        terms = read_terms({"protocol": case["protocol"], "callers": ["keys"], **llm})
-        assert terms is not None
-        found = find_operation(terms, case["method"].encode(), case["target"].encode())
+        access = read_access_policy({"protocol": case["protocol"], "callers": ["keys"], **llm})
+        assert access is not None
+        found = find_operation(access, case["method"].encode(), case["target"].encode())
         units = "tokens" if isinstance(found, CallFormat) else found
-        got = {"status": 404 if found is None else 200, "cost": units}
-        yield name_of(case), case["want"], got
+        actual = {"status": 404 if found is None else 200, "cost": units}
+        yield case_name(case), case["want"], actual
 
 
 def calls(folder: Path) -> Iterator[Outcome]:
     """14.12 to 14.15: The units a call reserves, and the request sent to the host."""
     for case in lines(folder / "calls.jsonl"):
-        body, want = case["body"].encode(), with_current_reason(case["want"])
-        found = [called(case, body, step) for step in (len(body), 7, 1)]
-        yield name_of(case), want, wrong_one(want, found)
+        body, expected = case["body"].encode(), with_current_reason(case["want"])
+        found = [evaluate_call(case, body, step) for step in (len(body), 7, 1)]
+        yield case_name(case), expected, first_mismatch(expected, found)
 
 
-def called(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
+def evaluate_call(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
     """Feed a call's body to the gateway in chunks and return the result."""
-    terms = read_terms({"protocol": "llm", "llm": case["llm"]})
-    assert terms is not None
-    assert terms.llm is not None
+    access = read_access_policy({"protocol": "llm", "llm": case["llm"]})
+    assert access is not None
+    assert access.llm is not None
     call = FORMATS[f"/v1/{case['operation']}".encode()]
     body = HeldBody(layout=call.layout)
-    most = UnitBudgets(**case["budget"]).smallest
+    max_units = UnitBudgets(**case["budget"]).smallest
     try:
         for start in range(0, len(data), step):
             body.feed(data[start : start + step])
         body.finish()
-        found = plan(call, body, terms.llm, most)
+        found = plan(call, body, access.llm, max_units)
     except BadCall as error:
         pointer = {"pointer": error.pointer} if "pointer" in case["want"] else {}
         return {"status": 400, "reason": "invalid_request_body", **pointer}
-    if most is not None and found.reserved > most:
+    if max_units is not None and found.reserved > max_units:
         return {"status": 400, "reason": "over_budget", "prompt": found.prompt}
-    before, after = json.loads(data), json.loads(b"".join(body.changed(found.changes)))
+    before, after = json.loads(data), json.loads(b"".join(body.with_fields(found.changes)))
     changed = {name: value for name, value in after.items() if before.get(name) != value}
     assert changed == found.changes
-    got = {"status": 200, "prompt": found.prompt, "reserve": found.reserved, "set": changed}
+    actual = {"status": 200, "prompt": found.prompt, "reserve": found.reserved, "set": changed}
     if found.cap is not None:
-        got["cap"] = found.cap
+        actual["cap"] = found.cap
     if "hide_usage" in case["want"] or found.hides_usage:
-        got["hide_usage"] = found.hides_usage
-    return got
+        actual["hide_usage"] = found.hides_usage
+    return actual
 
 
 def usage(folder: Path) -> Iterator[Outcome]:
     """14.16, 14.17: The cost of a response, whether read in chunks or byte by byte."""
     for case in lines(folder / "usage.jsonl"):
         pieces = [piece.encode() for piece in case["answer"]["pieces"]]
-        whole = b"".join(pieces)
-        ways = (pieces, [whole], [whole[at : at + 1] for at in range(len(whole))])
-        found = [answered(case, parts) for parts in ways]
-        yield name_of(case), case["want"], wrong_one(case["want"], found)
+        full_body = b"".join(pieces)
+        chunkings = (pieces, [full_body], [full_body[at : at + 1] for at in range(len(full_body))])
+        found = [evaluate_response(case, parts) for parts in chunkings]
+        yield case_name(case), case["want"], first_mismatch(case["want"], found)
 
 
-def answered(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, Any]:
+def evaluate_response(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, Any]:
     """Return the cost of a response and the body that the client receives."""
-    answer, call = case["answer"], FORMATS[f"/v1/{case['operation']}".encode()]
-    streamed = answer["type"] == "text/event-stream"
-    reader = UsageReader(call, streamed=streamed, hides=answer.get("hide", False))
+    response, call = case["answer"], FORMATS[f"/v1/{case['operation']}".encode()]
+    streamed = response["type"] == "text/event-stream"
+    reader = UsageReader(call, streamed=streamed, hides=response.get("hide", False))
     client = b"".join(map(reader.feed, parts))
-    ended = answer["end"] == "whole"
+    ended = response["end"] == "whole"
     if ended:
         client += reader.finish()
-    terms = read_terms({"protocol": "llm", "llm": {"weights": case["weights"]}})
-    assert terms is not None
-    assert terms.llm is not None
+    access = read_access_policy({"protocol": "llm", "llm": {"weights": case["weights"]}})
+    assert access is not None
+    assert access.llm is not None
     reserved = case["reserved"]
-    settled = settle(reader, terms.llm.weights, reserved, answer["status"], whole=ended)
-    got: dict[str, Any] = {"cost": settled.units}
+    settled = settle(reader, access.llm.weights, reserved, response["status"], complete=ended)
+    actual: dict[str, Any] = {"cost": settled.units}
     if (tokens := settled.tokens) is not None:
-        got |= {"input": tokens.input, "cached": tokens.cached, "output": tokens.output}
+        actual |= {"input": tokens.input, "cached": tokens.cached, "output": tokens.output}
     if client != b"".join(parts) and ended:
-        got["client"] = client.decode()
-    return got
+        actual["client"] = client.decode()
+    return actual
 
 
-class Steps:
+class BudgetSteps:
     """Runs a case against in-memory budgets or real Valkey, using the case's clock."""
 
     def __init__(self, case: Mapping[str, Any], script: Script | None) -> None:
@@ -123,24 +123,24 @@ class Steps:
 
     def _step(self, step: Mapping[str, Any]) -> dict[str, Any]:
         self._limits = {**self._limits, **step.get("budgets", {})}
-        got = {name: step[name] for name in step if name in _INPUTS}
+        actual = {name: step[name] for name in step if name in _INPUTS}
         now, units = step["at"] * 1_000, step.get("take", 0)
         if (number := step.get("settle")) is not None:
             before = self._case["steps"][number]
             change = step["cost"] - before["take"]
-            self._ask(change, now, taken=before["at"] * 1_000 + 1)
-        wait, results = self._ask(units, now)
-        told = outcome(self._budgets(units), wait, results)
+            self._charge(change, now, taken=before["at"] * 1_000 + 1)
+        wait, results = self._charge(units, now)
+        charge = outcome(self._budgets(units), wait, results)
         if "take" in step:
-            got["fits"] = isinstance(told, Charged)
-        if isinstance(told, Refused):
-            never = told.wait is None
-            got |= (
-                {"never": True} if never else {"wait_ms": wait // 1_000, "retry_after": told.wait}
+            actual["fits"] = isinstance(charge, Charged)
+        if isinstance(charge, Refused):
+            never_allowed = charge.wait is None
+            actual |= (
+                {"never": True} if never_allowed else {"wait_ms": wait // 1_000, "retry_after": charge.wait}
             )
-        got["left"] = dict(zip(self._limits, (left.remaining for left in told.left), strict=True))
-        got["reset"] = dict(zip(self._limits, (left.reset for left in told.left), strict=True))
-        return got
+        actual["left"] = dict(zip(self._limits, (left.remaining for left in charge.left), strict=True))
+        actual["reset"] = dict(zip(self._limits, (left.reset for left in charge.left), strict=True))
+        return actual
 
     def _budgets(self, units: int) -> list[Budget]:
         return [
@@ -148,19 +148,19 @@ class Steps:
             for name, limit in self._limits.items()
         ]
 
-    def _ask(self, units: int, now: int, taken: int = 0) -> tuple[int, Sequence[int]]:
+    def _charge(self, units: int, now: int, taken: int = 0) -> tuple[int, Sequence[int]]:
         """Charge units, or correct an earlier charge."""
         budgets = self._budgets(units)
         if self._script is not None:
-            checks = [check_of(budget, "", taken) for budget in budgets]
-            ((_, wait, *results),) = self._script.ask(self._script.command(checks, now))
+            checks = [to_redis_check(budget, "", taken) for budget in budgets]
+            ((_, wait, *results),) = self._script.execute(self._script.command(checks, now))
             return wait, results
         if taken:
             self._memory.settle(budgets, taken, now, now)
             return 0, ()
-        told = self._memory.ask(budgets, now, now)
-        assert told is not None
-        return told
+        charge = self._memory.charge_raw(budgets, now, now)
+        assert charge is not None
+        return charge
 
 
 def buckets(folder: Path) -> Iterator[Outcome]:
@@ -170,15 +170,15 @@ def buckets(folder: Path) -> Iterator[Outcome]:
         return
     with Valkey() as server, contextlib.closing(Script(server)) as script:
         for case in cases:
-            found = [Steps(case, each).play() for each in (None, script)]
-            yield name_of(case), case["steps"], wrong_one(case["steps"], found)
+            found = [BudgetSteps(case, backend).play() for backend in (None, script)]
+            yield case_name(case), case["steps"], first_mismatch(case["steps"], found)
 
 
-def name_of(case: Mapping[str, Any]) -> str:
+def case_name(case: Mapping[str, Any]) -> str:
     """Return the name of a case for failure reports."""
     return f"{case['id']} {case['why']}"
 
 
-def wrong_one(want: object, found: Sequence[object]) -> object:
+def first_mismatch(expected: object, found: Sequence[object]) -> object:
     """Return the first incorrect result, or the expected result if all are correct."""
-    return next((got for got in found if got != want), want)
+    return next((actual for actual in found if actual != expected), expected)

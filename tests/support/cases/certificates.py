@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from smartgw_certs import schedule
-from smartgw_certs.admission import Obstacle, Used, Wanted, admit, unwanted
-from smartgw_certs.caa import Caa, CaaLook, CaaQuestion, CaaVerdict
-from smartgw_certs.checks import CertificateRefused, read
+from smartgw_certs.admission import Obstacle, RateLimitUsage, OrderCandidate, admit, skip_reason
+from smartgw_certs.caa import Caa, CaaLookup, CaaIssuer, CaaVerdict
+from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.choice import Certificate, CertificateIndex, choose
-from smartgw_certs.schedule import Failures, Issued, Period, Step, Then, consequence
+from smartgw_certs.schedule import Failures, IssuedCertificate, Period, Step, NextAction, decide_retry
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
 
 NOW = 1_800_000_000
@@ -30,21 +30,21 @@ def schedules(folder: Path) -> Iterator[Outcome]:
     for case in lines(folder / "schedules.jsonl"):
         issued, window = case["certificate"], case.get("window")
         if issued is not None:
-            issued = Issued(issued["id"], Period(issued["not_before"], issued["not_after"]))
+            issued = IssuedCertificate(issued["id"], Period(issued["not_before"], issued["not_after"]))
         failures = Failures(
             case.get("failures", 0), case.get("failed_at", 0), case.get("retry_after", 0)
         )
         span = None if window is None else Period(**window)
-        got = {"at": schedule.next_attempt(issued, span, failures, case["now"])}
+        actual = {"at": schedule.next_attempt(issued, span, failures, case["now"])}
         if "authority" in case["want"]:
-            got["authority"] = schedule.turn(failures.count, case["authorities"])
-        yield _named(case), case["want"], got
+            actual["authority"] = schedule.ca_index(failures.count, case["authorities"])
+        yield _case_name(case), case["want"], actual
 
 
 def orders(folder: Path) -> Iterator[Outcome]:
     """9.2: Whether an order starts, and how the domain is validated."""
     for case in lines(folder / "orders.jsonl"):
-        wanted = Wanted(
+        wanted = OrderCandidate(
             case["domain"],
             case["claim"] in SERVED,
             case["app"] == "retired",
@@ -53,39 +53,39 @@ def orders(folder: Path) -> Iterator[Outcome]:
             case["replaces"],
         )
         others = [
-            Certificate(frozenset(one["names"]), one["not_before"], one["not_after"])
-            for one in case["others"]
+            Certificate(frozenset(entry["names"]), entry["not_before"], entry["not_after"])
+            for entry in case["others"]
         ]
-        got = admit(
+        actual = admit(
             wanted,
             case.get("now", NOW),
-            on=case["on"],
+            enabled=case["on"],
             others=others,
-            open_ways=case["open"],
+            usable_types=case["open"],
             caa=case["caa"],
-            used=Used(*case["used"]),
+            usage=RateLimitUsage(*case["used"]),
         )
-        key = "no" if isinstance(got, Obstacle) else "begin"
-        yield _named(case), case["want"], {key: got.value}
+        key = "no" if isinstance(actual, Obstacle) else "begin"
+        yield _case_name(case), case["want"], {key: actual.value}
 
 
 def caa(folder: Path) -> Iterator[Outcome]:
     """9.2: Whether CAA allows our CA to issue, using only the lookups that the case provides."""
     for case in lines(folder / "caa.jsonl"):
-        asking = CaaQuestion(
+        caa_query = CaaIssuer(
             ("authority.example",), "https://authority.example/acct/17", case["way"]
         )
-        look = CaaLook(case["name"], asking)
+        lookup = CaaLookup(case["name"], caa_query)
         verdict: CaaVerdict | None = None
         while verdict is None:
-            found = case["dns"].get(look.name, [])
+            found = case["dns"].get(lookup.name, [])
             if isinstance(found, str):
-                verdict = look.take(None)
+                verdict = lookup.feed(None)
             elif isinstance(found, dict):
-                verdict = look.take((), found["CNAME"])
+                verdict = lookup.feed((), found["CNAME"])
             else:
-                verdict = look.take([*map(_caa, found)])
-        yield _named(case), case["want"], verdict.value
+                verdict = lookup.feed([*map(_caa, found)])
+        yield _case_name(case), case["want"], verdict.value
 
 
 def _caa(text: str) -> Caa:
@@ -97,20 +97,20 @@ def _caa(text: str) -> Caa:
 def leases(folder: Path) -> Iterator[Outcome]:
     """9.3: Only one order runs per name, even if a gateway crashes or freezes."""
     for case in lines(folder / "leases.jsonl"):
-        name = _Name()
-        want, got = [], []
+        name = _NameRecord()
+        expected, actual = [], []
         for step in case["steps"]:
-            want.append(step["want"])
-            refused = name.do(step["gateway"], step["does"], step["at"])
-            got.append(
+            expected.append(step["want"])
+            rejection = name.perform(step["gateway"], step["does"], step["at"])
+            actual.append(
                 {"ok": True, "revision": name.revision}
-                if refused is None
-                else {"ok": False, "why": refused}
+                if rejection is None
+                else {"ok": False, "why": rejection}
             )
-        yield _named(case), want, got
+        yield _case_name(case), expected, actual
 
 
-class _Name:
+class _NameRecord:
     """The record of one name, in a store with compare-and-set writes."""
 
     def __init__(self) -> None:
@@ -119,37 +119,37 @@ class _Name:
         self.due = True
         self.known: dict[str, int] = {}
 
-    def do(self, gateway: str, does: str, at: float) -> str | None:
+    def perform(self, gateway: str, action: str, at: float) -> str | None:
         """Perform a step and return the rejection reason, if any."""
-        if does == "begin":
+        if action == "begin":
             due = 0.0 if self.due else at + 1
-            wanted = Wanted("shop.example.com", True, False, due, self.written)
-            if refused := unwanted(wanted, at, on=True, others=()):
-                return "not_due" if refused is Obstacle.NOT_YET else refused.value
+            wanted = OrderCandidate("shop.example.com", True, False, due, self.written)
+            if rejection := skip_reason(wanted, at, enabled=True, others=()):
+                return "not_due" if rejection is Obstacle.NOT_YET else rejection.value
         elif self.known.get(gateway) != self.revision:
             return "lost"
         self.revision += 1
-        ends = does in ("store", "fail")
+        ends = action in ("store", "fail")
         self.written = None if ends else at
         self.known[gateway] = 0 if ends else self.revision
-        self.due = self.due and does != "store"
+        self.due = self.due and action != "store"
         return None
 
 
 def answers(folder: Path) -> Iterator[Outcome]:
     """9.6: How each response from the CA is handled."""
-    for step, status, kind, after, then, failed, why in rows(folder / "answers.tsv"):
-        got = consequence(
+    for step, status, kind, after, then, failed, description in rows(folder / "answers.tsv"):
+        actual = decide_retry(
             step,
             int(status),
             kind.replace("-", ""),
             int(after.replace("-", "") or 0),
             replaces=step == Step.ORDER,
         )
-        shown = got.then.value
-        if got.then is Then.LATER:
-            shown = f"after {got.wait} s" if got.wait else "by the row of waits"
-        yield f"{step} {kind}: {why}", [then, failed], [shown, "yes" if got.failed else "no"]
+        summary = actual.action.value
+        if actual.action is NextAction.RETRY_LATER:
+            summary = f"after {actual.wait} s" if actual.wait else "by the row of waits"
+        yield f"{step} {kind}: {description}", [then, failed], [summary, "yes" if actual.failed else "no"]
 
 
 def sni(folder: Path) -> Iterator[Outcome]:
@@ -158,33 +158,33 @@ def sni(folder: Path) -> Iterator[Outcome]:
         return
     store = json.loads((folder / "store.json").read_text())
     ids: dict[Certificate, str] = {}
-    for one in store["certificates"]:
-        names, span = frozenset(one["names"]), (one["not_before"], one["not_after"])
-        ids[Certificate(names, *span, by_operator=one["by"] == "operator")] = one["id"]
+    for entry in store["certificates"]:
+        names, span = frozenset(entry["names"]), (entry["not_before"], entry["not_after"])
+        ids[Certificate(names, *span, by_operator=entry["by"] == "operator")] = entry["id"]
     served = {*store["served"], BASE, "api.gateways.example"}
 
     def is_served(name: str) -> bool:
-        above = name.partition(".")[2]
-        return name in served or f"*.{above}" in served or above == BASE
+        parent_domain = name.partition(".")[2]
+        return name in served or f"*.{parent_domain}" in served or parent_domain == BASE
 
     index = CertificateIndex(ids)
     for case in lines(folder / "sni.jsonl"):
         chosen = choose(index, case["sni"], BASE, is_served, store["now"])
-        yield _named(case), case["want"], ids[chosen] if chosen else "unrecognized_name"
+        yield _case_name(case), case["want"], ids[chosen] if chosen else "unrecognized_name"
 
 
 def checks(folder: Path) -> Iterator[Outcome]:
     """9.7: Whether a certificate is activated."""
     for case in lines(folder / "checks.jsonl"):
-        got = "good"
+        actual = "good"
         try:
-            read(case["chain"].encode(), base64.b64decode(case["key_b64"]), NOW, case["names"])
-        except CertificateRefused as refused:
-            got = refused.fault.value
-        yield _named(case), case["want"], got
+            load_certificate(case["chain"].encode(), base64.b64decode(case["key_b64"]), NOW, case["names"])
+        except CertificateRefused as rejection:
+            actual = rejection.reason.value
+        yield _case_name(case), case["want"], actual
 
 
-def _named(case: Mapping[str, Any]) -> str:
+def _case_name(case: Mapping[str, Any]) -> str:
     return f"{case['id']} {case['why']}"
 
 

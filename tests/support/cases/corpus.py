@@ -27,10 +27,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.support.cases.corpus_rules import Exchange, judge_answer, judge_request
+from tests.support.cases.corpus_rules import Exchange, check_response_case, check_request_case
 from tests.support.gateway import BASE_DOMAIN, Cluster, Sidecar, wait_until
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_http import BadAnswer, Downstream
+from tests.support.raw_http import InvalidResponse, Downstream
 from tests.support.servers import Nats
 from tests.support.tls import TlsDownstream, serving_https
 from tests.support.tunnel_hosts import DialingHost
@@ -40,8 +40,8 @@ APP = "app1"
 LANES = 4
 CASES_PER_LANE = 12
 # A case ends after IDLE_TIMEOUT seconds of silence, or MAX_WAIT if nothing arrived at all.
-IDLE, PATIENCE, LONGEST = 0.25, 1.3, 5.0
-BUSY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+IDLE_TIMEOUT, RESPONSE_TIMEOUT, MAX_WAIT = 0.25, 1.3, 5.0
+WOULD_BLOCK_ERRORS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 Case = dict[str, Any]
 
@@ -82,11 +82,11 @@ class Lane:
         self.upstream = Upstream(self.script)
         self.cluster = Cluster(f"lane{number}", nats, enrolled=1)
         # For an app with allowed origins, the gateway strips the upstream's CORS headers.
-        listed = {APP: {"origins": ["https://page.example"]}}
+        policies = {APP: {"origins": ["https://page.example"]}}
         self._certificates = tempfile.TemporaryDirectory(prefix="smartgw-corpus-")
         self._tls_port, https = serving_https(Path(self._certificates.name))
         self._tls = tls
-        self.gateway = PolicyGateway(self.cluster, listed, https if tls else None)
+        self.gateway = PolicyGateway(self.cluster, policies, https if tls else None)
         self.cluster.gateways.append(self.gateway)
         url = f"http://127.0.0.1:{self.gateway.port}"
         self.sidecar = (
@@ -102,8 +102,8 @@ class Lane:
 
     def wait_ready(self) -> None:
         """Wait until the gateway routes to the verified host."""
-        wait_until(self.gateway.ready, what="gateway ready")
-        wait_until(self.sidecar.ready, what="sidecar verified")
+        wait_until(self.gateway.ready, description="gateway ready")
+        wait_until(self.sidecar.ready, description="sidecar verified")
 
     def stop(self) -> None:
         """Stop all of the lane's processes."""
@@ -135,7 +135,7 @@ class Lane:
             return TlsDownstream(("127.0.0.1", self._tls_port), f"{APP}.{BASE_DOMAIN}")
         return self.gateway.downstream(timeout=3.0)
 
-    def forget(self) -> None:
+    def clear_recording(self) -> None:
         """Clear the recorded requests."""
         with self.upstream.lock:
             self.upstream.requests.clear()
@@ -143,87 +143,87 @@ class Lane:
 
     def canary(self, case_id: int) -> str:
         """Check that a second client gets its own response, and describe any mismatch."""
-        got = b""
-        mark = f"/canary-{case_id}"
-        with contextlib.suppress(OSError, BadAnswer), self.connect() as client:
-            client.send(f"GET {mark} HTTP/1.1\r\nHost: {APP}.{BASE_DOMAIN}\r\n".encode())
+        received = b""
+        marker = f"/canary-{case_id}"
+        with contextlib.suppress(OSError, InvalidResponse), self.connect() as client:
+            client.send(f"GET {marker} HTTP/1.1\r\nHost: {APP}.{BASE_DOMAIN}\r\n".encode())
             client.send(b"Connection: close\r\n\r\n")
-            got = client.rest()
-            if b" 200" in got[:20] and mark.encode() in got:
+            received = client.read_to_end()
+            if b" 200" in received[:20] and marker.encode() in received:
                 return ""
-        return f"second client's request got {got[:60]!r}"
+        return f"second client's request got {received[:60]!r}"
 
     def run_request(self, case: Case) -> Result:
         """Run a raw request case."""
-        self.forget()
+        self.clear_recording()
         raw = read_case(self.folder, case["file"])
-        half = case["name"] == "cl-short-close" or bool(case.get("half_close"))
-        exchange = self.talk(raw, half)
+        half_close = case["name"] == "cl-short-close" or bool(case.get("half_close"))
+        exchange = self.send_and_read(raw, half_close)
         time.sleep(0.02)
         with self.upstream.lock:
             exchange.requests = [r for r in self.upstream.requests if r.whole]
             exchange.errors = list(self.upstream.errors)
-        fail = judge_request(case, exchange)
-        self.forget()
-        if complaint := self.canary(case["id"]):
-            fail.append(complaint)
-        return Result(case["file"], exchange.finals[:4], len(exchange.requests), fail)
+        fail = check_request_case(case, exchange)
+        self.clear_recording()
+        if mismatch := self.canary(case["id"]):
+            fail.append(mismatch)
+        return Result(case["file"], exchange.final_statuses[:4], len(exchange.requests), fail)
 
-    def talk(self, raw: bytes, half: bool) -> Exchange:
+    def send_and_read(self, raw: bytes, half_close: bool) -> Exchange:
         """Send all bytes, and read until the gateway closes the connection or goes idle."""
         client = self.connect()
         client.socket.setblocking(False)
-        left = memoryview(raw)
-        begun = last = time.monotonic()
+        unsent = memoryview(raw)
+        started_at = last = time.monotonic()
         while not client.ended:
-            waiting = [client.socket] if left else []
+            waiting = [client.socket] if unsent else []
             readable, writable, _ = select.select([client.socket], waiting, [], 0.02)
             if writable:
-                with contextlib.suppress(*BUSY):
+                with contextlib.suppress(*WOULD_BLOCK_ERRORS):
                     try:
-                        left = left[client.socket.send(left) :]
+                        unsent = unsent[client.socket.send(unsent) :]
                     except ConnectionError:
-                        left = left[:0]
-                    if half and not left:
+                        unsent = unsent[:0]
+                    if half_close and not unsent:
                         client.half_close()
             now = time.monotonic()
             if readable:
-                with contextlib.suppress(*BUSY):
+                with contextlib.suppress(*WOULD_BLOCK_ERRORS):
                     client.receive()
                 client.buffer.clear()
                 last = now
-            elif client.got:
-                if now - last > IDLE and not left:
+            elif client.received:
+                if now - last > IDLE_TIMEOUT and not unsent:
                     break
-            elif now - begun > (PATIENCE if self.upstream.requests else LONGEST):
+            elif now - started_at > (RESPONSE_TIMEOUT if self.upstream.requests else MAX_WAIT):
                 break
         client.close()
-        return Exchange(bytes(client.got), closed=bool(client.ended))
+        return Exchange(bytes(client.received), closed=bool(client.ended))
 
-    def run_answer(self, case: Case) -> Result:
+    def run_response(self, case: Case) -> Result:
         """Run a raw response case."""
-        self.forget()
-        wanted = case["request"]
+        self.clear_recording()
+        request_spec = case["request"]
         lines = [
-            f"{wanted['method']} /r/{case['id']} HTTP/1.1",
+            f"{request_spec['method']} /r/{case['id']} HTTP/1.1",
             f"Host: {APP}.{BASE_DOMAIN}",
-            *(f"{name}: {value}" for name, value in wanted["headers"]),
+            *(f"{name}: {value}" for name, value in request_spec["headers"]),
         ]
         raw = read_case(self.folder, case["file"])
         with self.connect() as client:
-            client.socket.settimeout(LONGEST)
+            client.socket.settimeout(MAX_WAIT)
             client.send("\r\n".join(lines).encode("latin1"), b"\r\n\r\n")
-            status, fail = judge_answer(case, client, raw)
+            status, fail = check_response_case(case, client, raw)
         with self.upstream.lock:
-            seen = len(self.upstream.requests)
-        if complaint := self.canary(case["id"]):
-            fail.append(complaint)
-        return Result(case["file"], status, seen, fail)
+            request_count = len(self.upstream.requests)
+        if mismatch := self.canary(case["id"]):
+            fail.append(mismatch)
+        return Result(case["file"], status, request_count, fail)
 
     def run(self, case: Case) -> Result:
         """Run a case of either kind."""
         try:
-            return self.run_answer(case) if "then" in case else self.run_request(case)
+            return self.run_response(case) if "then" in case else self.run_request(case)
         except OSError as error:
             return Result(case["file"], [], 0, [f"no connection: {error}"])
 
@@ -234,15 +234,15 @@ def lanes(
 ) -> Iterator[list[Lane]]:
     """Start `count` lanes concurrently on one NATS server."""
     with Nats() as nats:
-        made = [Lane(number, nats, folder, cases, tls, tunnel) for number in range(count)]
+        started_lanes = [Lane(number, nats, folder, cases, tls, tunnel) for number in range(count)]
         try:
-            for lane in made:
+            for lane in started_lanes:
                 lane.spawn()
-            for lane in made:
+            for lane in started_lanes:
                 lane.wait_ready()
-            yield made
+            yield started_lanes
         finally:
-            for lane in made:
+            for lane in started_lanes:
                 lane.stop()
 
 
@@ -259,9 +259,9 @@ def matching(cases: Sequence[Case], pattern: str) -> list[Case]:
 def run(folder: Path, only: str = "", *, tls: bool = False, tunnel: bool = False) -> list[Result]:
     """Run the cases whose file names match `only`, and return results in manifest order."""
     cases = read_manifest(folder)
-    chosen = matching(cases, only)
+    selected = matching(cases, only)
     results: dict[str, Result] = {}
-    waiting = iter(chosen)
+    waiting = iter(selected)
     lock = threading.Lock()
 
     def work(lane: Lane) -> None:
@@ -272,14 +272,14 @@ def run(folder: Path, only: str = "", *, tls: bool = False, tunnel: bool = False
                 return
             results[case["file"]] = lane.run(case)
 
-    count = max(1, min(LANES, len(chosen) // CASES_PER_LANE))
-    with lanes(count, folder, cases, tls, tunnel) as made:
-        threads = [threading.Thread(target=work, args=(lane,)) for lane in made]
+    count = max(1, min(LANES, len(selected) // CASES_PER_LANE))
+    with lanes(count, folder, cases, tls, tunnel) as started_lanes:
+        threads = [threading.Thread(target=work, args=(lane,)) for lane in started_lanes]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-    return [results[case["file"]] for case in chosen]
+    return [results[case["file"]] for case in selected]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -297,12 +297,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not (options.folder / "manifest.json").is_file():
         parser.error(f"{options.folder} has no manifest.json")
     try:
-        chosen = matching(read_manifest(options.folder), options.only)
+        selected = matching(read_manifest(options.folder), options.only)
     except re.error as error:
         parser.error(f"--only {options.only!r} is not a valid regular expression: {error}")
-    if not chosen:
+    if not selected:
         parser.error(f"no file in {options.folder}/manifest.json matches --only {options.only!r}")
-    begun = time.monotonic()
+    started_at = time.monotonic()
     results = run(options.folder, options.only, tls=options.tls, tunnel=options.tunnel)
     for result in results:
         for reason in result.fail:
@@ -310,7 +310,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.json:
         options.json.write_text(json.dumps([asdict(result) for result in results], indent=1))
     failed = sum(bool(result.fail) for result in results)
-    print(f"{time.monotonic() - begun:.0f} s")
+    print(f"{time.monotonic() - started_at:.0f} s")
     print(f"{len(results) - failed} passed, {failed} failed")
     return 1 if failed else 0
 

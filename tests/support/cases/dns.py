@@ -29,12 +29,12 @@ import dns.rrset
 from smartgw_dns.respond import Responder
 from smartgw_dns.server import Server, bind
 from smartgw_dns.zones import master
-from smartgw_dns.zones.catalog import Answer, Catalog, Owned
+from smartgw_dns.zones.catalog import Answer, Catalog, OwnedRRset
 from smartgw_dns.zones.zone import wire_of
 from tests.support.servers import PATIENCE
 
 # Separates the records of an answer. The rdata may also contain a `;`.
-_BETWEEN = re.compile(r";(?=[A-Z][A-Z0-9]*:)")
+_RECORD_SEPARATOR = re.compile(r";(?=[A-Z][A-Z0-9]*:)")
 _SOA = re.compile(r"[^\s;]\S*(?:\s+(?:IN|\d\w*))*\s+SOA\s", re.IGNORECASE)
 _ONE_QUESTION = bytes(5) + b"\1" + bytes(6)
 # Owner, TTL, type, rdata; names in lower case.
@@ -73,7 +73,7 @@ class Case:
     additional: frozenset[Record] | None = None
 
 
-Ask = Callable[[Case], Response]
+QueryBackend = Callable[[Case], Response]
 
 
 def records(rrsets: Iterable[dns.rrset.RRset]) -> frozenset[Record]:
@@ -121,10 +121,10 @@ def query_cases(path: Path, zone: Path) -> Iterator[Case]:
         if not line.strip() or line.startswith("#"):
             continue
         qname, rdtype, rcodes, answer, *_ = [*line.split("\t"), ""]
-        wanted = None
+        expected = None
         if answer.strip() != "*":
-            parts = [part.split(":", 1) for part in _BETWEEN.split(answer.strip()) if part]
-            wanted = frozenset(
+            parts = [part.split(":", 1) for part in _RECORD_SEPARATOR.split(answer.strip()) if part]
+            expected = frozenset(
                 (kind, dns.rdata.from_text(dns.rdataclass.IN, kind, rdata).to_digestable())
                 for kind, rdata in parts
             )
@@ -135,11 +135,11 @@ def query_cases(path: Path, zone: Path) -> Iterator[Case]:
             dns.rdatatype.from_text(rdtype),
             frozenset(rcodes.split("|")),
             None,
-            wanted,
+            expected,
         )
 
 
-class Core:
+class LookupBackend:
     """Queries the lookup code directly. Consecutive cases share the parsed zone."""
 
     def __init__(self) -> None:
@@ -165,10 +165,10 @@ def apex(text: str) -> bytes | None:
     return wire_of(dns.name.from_text(owner)) if owner.endswith(".") else None
 
 
-class Packets:
+class PacketBackend:
     """Queries our responder with packets, without a socket."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: LookupBackend) -> None:
         self.core = core
         self.responder = Responder(bytes(32), 0, time.time)
 
@@ -177,11 +177,11 @@ class Packets:
         catalog = self.core.read(case.zone)
         if self.responder.catalog is not catalog:
             self.responder.catalog = catalog
-        got = self._exchange(case)
+        actual = self._exchange(case)
         return Response(
-            dns.rcode.to_text(got.rcode()),
-            bool(got.flags & dns.flags.AA),
-            *(records(section) for section in (got.answer, got.authority, got.additional)),
+            dns.rcode.to_text(actual.rcode()),
+            bool(actual.flags & dns.flags.AA),
+            *(records(section) for section in (actual.answer, actual.authority, actual.additional)),
         )
 
     def _exchange(self, case: Case) -> dns.message.Message:
@@ -189,10 +189,10 @@ class Packets:
         return dns.message.from_wire(self.responder.tcp(packet, "::1") or b"")
 
 
-class Wire(Packets):
+class SocketBackend(PacketBackend):
     """Queries our server over UDP, falling back to TCP on truncation."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: LookupBackend) -> None:
         super().__init__(core)
         self._started = threading.Event()
         threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True).start()
@@ -222,38 +222,38 @@ def response(answer: Answer) -> Response:
     )
 
 
-def _section(owned: Iterable[Owned]) -> frozenset[Record]:
-    return records(found for each in owned for found in each.to_dnspython())
+def _section(owned: Iterable[OwnedRRset]) -> frozenset[Record]:
+    return records(found for owned_records in owned for found in owned_records.to_dnspython())
 
 
-def faults(case: Case, got: Response) -> list[str]:
+def mismatches(case: Case, actual: Response) -> list[str]:
     """Return the differences between a response and the expected response."""
     found = []
-    if got.rcode not in case.rcodes:
-        found.append(f"rcode {got.rcode}, not {'|'.join(sorted(case.rcodes))}")
-    if case.authoritative not in (None, got.authoritative):
-        found.append(f"AA {got.authoritative}")
-    answer = got.answer if case.authoritative is not None else {r[2:] for r in got.answer}
-    for section, wanted, have in (
+    if actual.rcode not in case.rcodes:
+        found.append(f"rcode {actual.rcode}, not {'|'.join(sorted(case.rcodes))}")
+    if case.authoritative not in (None, actual.authoritative):
+        found.append(f"AA {actual.authoritative}")
+    answer = actual.answer if case.authoritative is not None else {r[2:] for r in actual.answer}
+    for section, expected, actual_records in (
         ("answer", case.answer, answer),
-        ("authority", case.authority, got.authority),
-        ("additional", case.additional, got.additional),
+        ("authority", case.authority, actual.authority),
+        ("additional", case.additional, actual.additional),
     ):
-        if wanted is not None and wanted != have:
-            found.append(f"{section} lacks {sorted(wanted - have)}, has {sorted(have - wanted)}")
+        if expected is not None and expected != actual_records:
+            found.append(f"{section} lacks {sorted(expected - actual_records)}, has {sorted(actual_records - expected)}")
     return found
 
 
-def run(cases: Iterable[Case], *ways: Ask) -> tuple[int, int]:
+def run(cases: Iterable[Case], *backends: QueryBackend) -> tuple[int, int]:
     """Run all cases on each backend, print failures, and return the pass and fail counts."""
     passed = failed = 0
     for case in cases:
         try:
-            wrong = [fault for ask in ways for fault in faults(case, ask(case))]
+            failures = [mismatch for backend in backends for mismatch in mismatches(case, backend(case))]
         except master.MasterRefused as refused:
-            wrong = [f"the zone is refused: {refused}"]
-        passed, failed = passed + (not wrong), failed + bool(wrong)
-        for line in wrong:
+            failures = [f"the zone is refused: {refused}"]
+        passed, failed = passed + (not failures), failed + bool(failures)
+        for line in failures:
             print(f"{case.name}: {line}")
     return passed, failed
 
@@ -275,8 +275,8 @@ def main(argv: Sequence[str]) -> int:
         parser.error("tab-separated queries need --zone")
     else:
         cases = ferret_cases(args.file)
-    core = Core()
-    passed, failed = run(cases, core, *([Wire(core)] if args.udp else []))
+    core = LookupBackend()
+    passed, failed = run(cases, core, *([SocketBackend(core)] if args.udp else []))
     print(f"{passed} passed, {failed} failed")
     return 1 if failed else 0
 

@@ -13,11 +13,11 @@ from typing import Any
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.domains import lifecycle
-from smartgw.features.domains.lifecycle import ClaimState, Life
+from smartgw.features.domains.lifecycle import ClaimState, ClaimLifecycle
 from smartgw.features.domains.names import NameRefused, canonical_domain
 from smartgw.features.domains.proofs import (
     PROVEN,
-    AliasLook,
+    AliasCheck,
     DomainProof,
     HttpAnswer,
     ProofFinding,
@@ -25,11 +25,11 @@ from smartgw.features.domains.proofs import (
     cname_target,
     delegation_name,
     delegation_target,
-    judge_resolver,
-    judge_servers,
-    misplaced,
+    evaluate_resolver,
+    evaluate_servers,
+    detect_misplaced,
     proof_file,
-    verdict_of,
+    combine_verdicts,
     wrong_names,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
@@ -44,35 +44,35 @@ Outcome = tuple[str, object, object]
 
 def names(folder: Path) -> Iterator[Outcome]:
     """7.3: The canonical form of a name, or the reason it is rejected."""
-    for written, want, *_ in rows(folder / "names.tsv"):
+    for written, expected, *_ in rows(folder / "names.tsv"):
         try:
-            got = canonical_domain(json.loads(written), RESERVED, is_public_suffix)
+            actual = canonical_domain(json.loads(written), RESERVED, is_public_suffix)
         except NameRefused as refused:
-            got = refused.fault.value
-        yield written, want, got
+            actual = refused.reason.value
+        yield written, expected, actual
 
 
-def looks(folder: Path) -> Iterator[Outcome]:
+def proof_checks(folder: Path) -> Iterator[Outcome]:
     """7.2, 7.6, 7.7: One cluster's verdict and reason, given what it observes."""
     for case in lines(folder / "looks.jsonl"):
-        found = LOOKS[case["proof"]](case)
-        got = {"verdict": found.verdict.value, "reason": found.reason and found.reason.value}
-        yield f"{case['id']} {case['why']}", case["want"], got
+        found = PROOF_CHECKS[case["proof"]](case)
+        actual = {"verdict": found.verdict.value, "reason": found.reason and found.reason.value}
+        yield f"{case['id']} {case['why']}", case["want"], actual
 
 
 def txt(case: Mapping[str, Any]) -> ProofFinding:
     """Check a TXT record. The resolver is used only if the case provides its response."""
     servers = {name: dns_answer(found) for name, found in case["servers"].items()}
-    finding = judge_servers(case["token"], servers)
+    finding = evaluate_servers(case["token"], servers)
     if finding is None:
         assert case["resolver"], "the resolver must not be queried"
-        return judge_resolver(case["token"], dns_answer(case["resolver"]))
+        return evaluate_resolver(case["token"], dns_answer(case["resolver"]))
     assert not case["resolver"], "the resolver must be queried"
     elsewhere = {
         name: dns_answer({"TXT": t}).texts for name, t in case.get("elsewhere", {}).items()
     }
-    asked = wrong_names(case["domain"], ZONE, DomainProof.TXT)
-    return misplaced(case["token"], finding, {n: t for n, t in elsewhere.items() if n in asked})
+    queried_names = wrong_names(case["domain"], ZONE, DomainProof.TXT)
+    return detect_misplaced(case["token"], finding, {n: t for n, t in elsewhere.items() if n in queried_names})
 
 
 def alias(case: Mapping[str, Any]) -> ProofFinding:
@@ -81,24 +81,24 @@ def alias(case: Mapping[str, Any]) -> ProofFinding:
     name = delegation_name(case["domain"]) if delegated else case["domain"]
     target = (delegation_target if delegated else cname_target)(case["token"], BASE)
     start = dns_answer(case["dns"].get(name))
-    asked, finding = AliasLook(name, [target], RESERVED), None
+    queried_names, finding = AliasCheck(name, [target], RESERVED), None
     while finding is None:
-        finding = asked.take({"ns1.example.com": dns_answer(case["dns"].get(asked.name))})
-    return asked.confirm(start) if finding == PROVEN else finding
+        finding = queried_names.feed({"ns1.example.com": dns_answer(case["dns"].get(queried_names.name))})
+    return queried_names.confirm(start) if finding == PROVEN else finding
 
 
 def file(case: Mapping[str, Any]) -> ProofFinding:
     """Fetch the proof file. The case must provide a response for each request."""
-    asked, finding = proof_file(case["domain"], case["token"], case["app"]), None
+    queried_names, finding = proof_file(case["domain"], case["token"], case["app"]), None
     hops = iter(case["hops"])
     while finding is None:
         hop = dict(next(hops))
         hop["body"] = hop.get("body", "").encode()
-        finding = asked.take(HttpAnswer(**hop))
+        finding = queried_names.feed(HttpAnswer(**hop))
     return finding
 
 
-LOOKS: dict[str, Callable[[Mapping[str, Any]], ProofFinding]] = {
+PROOF_CHECKS: dict[str, Callable[[Mapping[str, Any]], ProofFinding]] = {
     "txt": txt,
     "cname": alias,
     "delegation": alias,
@@ -122,61 +122,61 @@ def dns_answer(found: Mapping[str, Any] | None) -> DnsAnswer:
 
 def verdicts(folder: Path) -> Iterator[Outcome]:
     """7.6: The combined verdict of several clusters."""
-    for sees, misses, unclear, quorum, want, *_ in rows(folder / "verdicts.tsv"):
-        every = [ProofVerdict.PROVEN] * int(sees) + [ProofVerdict.GONE] * int(misses)
-        every += [ProofVerdict.UNCLEAR] * int(unclear)
-        yield f"{sees} {misses} {unclear} of {quorum}", want, verdict_of(every, int(quorum)).value
+    for proven_count, missing_count, unclear, quorum, expected, *_ in rows(folder / "verdicts.tsv"):
+        all_verdicts = [ProofVerdict.PROVEN] * int(proven_count) + [ProofVerdict.GONE] * int(missing_count)
+        all_verdicts += [ProofVerdict.UNCLEAR] * int(unclear)
+        yield f"{proven_count} {missing_count} {unclear} of {quorum}", expected, combine_verdicts(all_verdicts, int(quorum)).value
 
 
-def lives(folder: Path) -> Iterator[Outcome]:
+def lifecycles(folder: Path) -> Iterator[Outcome]:
     """7.4: The lifecycle of a claim, step by step."""
     for case in lines(folder / "lives.jsonl"):
-        claim: Life | None = None
-        want, got = [], []
+        claim: ClaimLifecycle | None = None
+        expected, actual = [], []
         for number, step in enumerate(case["steps"]):
             before = claim.token if claim is not None else ""
-            claim = lived(claim, step, f"token-{number}")
-            shown: dict[str, object] = {
+            claim = apply_claim_step(claim, step, f"token-{number}")
+            summary: dict[str, object] = {
                 "state": "none" if claim is None else claim.state.value,
                 "served": claim is not None and claim.served,
-                "next": None if claim is None or claim.next_look is None else int(claim.next_look),
+                "next": None if claim is None or claim.next_check is None else int(claim.next_check),
             }
             if step["does"] == "ask":
                 assert claim is not None
-                shown["token"] = "same" if claim.token == before else "new"
-            want.append(step["want"])
-            got.append(shown)
-        yield f"{case['id']} {case['why']}", want, got
+                summary["token"] = "same" if claim.token == before else "new"
+            expected.append(step["want"])
+            actual.append(summary)
+        yield f"{case['id']} {case['why']}", expected, actual
 
 
-def lived(claim: Life | None, step: Mapping[str, Any], token: str) -> Life | None:
+def apply_claim_step(claim: ClaimLifecycle | None, step: Mapping[str, Any], token: str) -> ClaimLifecycle | None:
     """Apply one step to a claim."""
     now = step["at"]
     if step["does"] == "ask":
-        return lifecycle.ask(claim, now, token, mapped=step.get("mapped", False))
+        return lifecycle.request(claim, now, token, mapped=step.get("mapped", False))
     assert claim is not None
     if step["does"] == "look":
-        return lifecycle.look(
-            claim, now, ProofVerdict(step["verdict"]), asked=step.get("asked", False)
+        return lifecycle.apply_check(
+            claim, now, ProofVerdict(step["verdict"]), requested=step.get("asked", False)
         )
     return lifecycle.release(claim, now, app_deleted=step["does"] == "app_deleted")
 
 
 def contests(folder: Path) -> Iterator[Outcome]:
     """7.8: Which app gets a domain that another app already holds."""
-    for state, proof, seen, tenant, named, want, why in rows(folder / "contests.tsv"):
+    for state, proof, seen, tenant, named, expected, description in rows(folder / "contests.tsv"):
         vouched = proof == "vouched"
         holder = None
         if state != "none" and not vouched:
-            holder = Life(ClaimState(state), True, 0.0, 0.0, "token", proof=DomainProof(proof))
-        goes = lifecycle.moves(
+            holder = ClaimLifecycle(ClaimState(state), True, 0.0, 0.0, "token", proof=DomainProof(proof))
+        moves_domain = lifecycle.should_move(
             holder,
             ProofVerdict.GONE if seen == "-" else ProofVerdict(seen),
             vouched=vouched,
             same_tenant=tenant == "same",
             named=named == "yes",
         )
-        yield why, want, "moves" if goes else "name_taken"
+        yield description, expected, "moves" if moves_domain else "name_taken"
 
 
 def rows(path: Path) -> Iterator[list[str]]:
@@ -194,7 +194,7 @@ def lines(path: Path) -> Iterator[dict[str, Any]]:
 
 
 Part = Callable[[Path], Iterator[Outcome]]
-PARTS: tuple[Part, ...] = (names, looks, verdicts, lives, contests)
+PARTS: tuple[Part, ...] = (names, proof_checks, verdicts, lifecycles, contests)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -212,10 +212,10 @@ def run(parts: Sequence[Part], name: str, argv: Sequence[str]) -> int:
         print(f"{name}: {folder} is not a folder of cases", file=sys.stderr)
         return 2
     for part in parts:
-        for case, want, got in part(folder):
-            passed, failed = passed + (got == want), failed + (got != want)
-            if got != want:
-                print(f"{part.__name__}: {case}\n  want {want}\n  got  {got}")
+        for case, expected, actual in part(folder):
+            passed, failed = passed + (actual == expected), failed + (actual != expected)
+            if actual != expected:
+                print(f"{part.__name__}: {case}\n  want {expected}\n  got  {actual}")
     print(f"{passed} passed, {failed} failed")
     return 1 if failed or not passed else 0
 

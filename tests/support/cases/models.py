@@ -14,14 +14,14 @@ from typing import Any, cast
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.features.apps.records import register
-from smartgw.features.apps.terms import read_terms
+from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.metering.data.extension import Metering
-from smartgw.proxy.auth.api_keys import ApiKey, digest_of, make_text
+from smartgw.proxy.auth.api_keys import ApiKey, api_key_digest, format_api_key
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.http.heads import Bounds, parse_request
 from tests.support.gateway import identity_of
@@ -34,7 +34,7 @@ SETTINGS = {
 }
 
 
-class StillHost(ConnectionPool):
+class IdleHost(ConnectionPool):
     """A host that holds requests without responding, unless it is full."""
 
     def __init__(self, *, full: bool) -> None:
@@ -47,7 +47,7 @@ class StillHost(ConnectionPool):
     def is_out(self) -> bool:
         return self.full
 
-    def take(self, exchange: Exchange) -> None:
+    def acquire(self, exchange: Exchange) -> None:
         return None
 
     def withdraw(self, exchange: Exchange) -> None: ...
@@ -69,59 +69,59 @@ class Client:
     def resume_reading(self) -> None: ...
 
     def send_head(
-        self, exchange: Exchange, status: int, _: bytes, lines: object, length: int, *more: object
+        self, exchange: Exchange, status: int, _: bytes, lines: object, length: int, *args: object
     ) -> None:
         self.status = status
-        self.body = cast("bytes", more[0])
+        self.body = cast("bytes", args[0])
 
 
 class Catalogs:
     """The data path of a gateway with the apps of `catalogues.json`."""
 
-    def __init__(self, described: Mapping[str, Any]) -> None:
+    def __init__(self, description: Mapping[str, Any]) -> None:
         loop = asyncio.get_running_loop()
         settings, counters = Settings.model_validate(SETTINGS), Counters()
-        pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
+        pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda _: None)
         self._path = Proxy(settings, pools, counters, None)
         Metering(self._path, settings, random_key=bytes(32))
         self._verifier = ForwardVerifier(loop, counters, lambda _: None)
         self._keys: dict[str, str] = {}
         hosts: dict[str, Any] = {}
-        pools.link = lambda host: hosts[host.host_id]  # type: ignore[method-assign]
+        pools.pool_for = lambda host: hosts[host.host_id]  # type: ignore[method-assign]
         table = RoutingTable(settings.base_domains, ())
         updates = [
-            *(self._app(app, found["state"], {}) for app, found in described["apps"].items()),
-            *(self._catalog(app, found) for app, found in described["catalogues"].items()),
+            *(self._app(app, spec["state"], {}) for app, spec in description["apps"].items()),
+            *(self._catalog(app, spec) for app, spec in description["catalogues"].items()),
         ]
         table.register(updates, ())
         table.publish()
         table.declare((), complete=True)
-        for app, found in described["apps"].items():
-            for number in range(found["healthy"]):
+        for app, spec in description["apps"].items():
+            for number in range(spec["healthy"]):
                 name = f"{app}-{number}"
-                hosts[name] = StillHost(full=found["full"])
+                hosts[name] = IdleHost(full=spec["full"])
                 key = identity_of(name).public_key
                 host = HostUpdate(name, "http://127.0.0.1:1", key, (app,), 100, routed=True)
                 table.apply((host,), ())
         self._path.router.snapshot = table.snapshot
 
-    def _app(self, app_id: str, state: str, terms: Mapping[str, Any], *names: str) -> AppUpdate:
-        app = register(app_id=app_id, state=state, terms=read_terms(terms))
+    def _app(self, app_id: str, state: str, access: Mapping[str, Any], *names: str) -> AppUpdate:
+        app = register(app_id=app_id, state=state, terms=read_access_policy(access))
         return AppUpdate(app_id, None, tuple(name.encode() for name in names), app.policy)
 
-    def _catalog(self, app_id: str, found: Mapping[str, Any]) -> AppUpdate:
-        for name in found["keys"]:
+    def _catalog(self, app_id: str, spec: Mapping[str, Any]) -> AppUpdate:
+        for name in spec["keys"]:
             key_id = name.replace("-", "")[:12].ljust(12, "0")
-            self._keys[name] = text = make_text(key_id, "x" * 32)
-            key = ApiKey(key_id, digest_of(text), (app_id,))
-            self._path.filters.callers.take_keys({key_id: key})
-        terms = {"callers": found["callers"], "catalog": {"models": found["models"]}}
-        return self._app(app_id, found["state"], terms, found["hostname"])
+            self._keys[name] = text = format_api_key(key_id, "x" * 32)
+            key = ApiKey(key_id, api_key_digest(text), (app_id,))
+            self._path.filters.callers.update_keys({key_id: key})
+        access = {"callers": spec["callers"], "catalog": {"models": spec["models"]}}
+        return self._app(app_id, spec["state"], access, spec["hostname"])
 
     def call(self, case: Mapping[str, Any]) -> dict[str, Any]:
         """Return the deployment that a call reaches, or its error response."""
         address = ClientAddress(ForwardedHeaders("c1", ()), self._verifier, b"http", "192.0.2.1")
-        address.inside = case["listener"] == "trusted"
+        address.private = case["listener"] == "trusted"
         body = json.dumps({"model": case["model"], "messages": []}).encode()
         lines = [
             "POST /v1/chat/completions HTTP/1.1",
@@ -135,7 +135,7 @@ class Catalogs:
         client = Client(address)
         now = asyncio.get_running_loop().time()
         exchange = Exchange(cast("Downstream", client), request, now, 30.0)
-        exchange.hold(body)
+        exchange.buffer_body(body)
         exchange.received = len(body)
         exchange.request_done = True
         self._path.accept(exchange)

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from smartgw.features.rollouts.data.traffic import SideCount, has_new_rules
-from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, planned
+from smartgw.features.rollouts.data.traffic import VariantCount, has_new_rules
+from smartgw.features.rollouts.machine import ROLLOUT_ACTIONS, ActionRejected, RolloutMachine, initial_progress
 from smartgw.features.rollouts.records import WaveStatus
 from smartgw.features.rollouts.strategy import Strategy
 from tests.support.cases.domains import Outcome, lines, run
@@ -20,18 +20,18 @@ from tests.support.cases.reasons import with_current_reason
 ANSWERS = {"ack": WaveStatus.ACKED, "nack": WaveStatus.REFUSED, "silent": WaveStatus.SILENT}
 
 
-def happen(machine: RolloutMachine, step: Mapping[str, Any], author: str) -> str | None:
+def apply_event(machine: RolloutMachine, step: Mapping[str, Any], author: str) -> str | None:
     """Send a timed event to the state machine. Return the rejection reason, if any."""
     event = step["event"]
-    if event in ACTS:
+    if event in ROLLOUT_ACTIONS:
         try:
-            machine.act(event, step.get("by", "operator"), author)
-        except ActRefused as refused:
+            machine.perform(event, step.get("by", "operator"), author)
+        except ActionRejected as refused:
             return refused.reason
     elif event in ANSWERS:
-        machine.hear({step["gateway"]: ANSWERS[event]}, {})
+        machine.record_answers({step["gateway"]: ANSWERS[event]}, {})
     elif event == "traffic":
-        machine.compare(SideCount(*step["new"]), SideCount(*step["old"]))
+        machine.compare(VariantCount(*step["new"]), VariantCount(*step["old"]))
     elif event != "time":
         {"join": machine.join, "leave": machine.leave}[event](step["gateway"])
     machine.expire()
@@ -44,30 +44,30 @@ def rollouts(folder: Path) -> Iterator[Outcome]:
     """16.10 to 16.15: The state after each event, and which gateways have the new rules."""
     for case in map(translate_fields, lines(folder / "rollouts.jsonl")):
         strategy = Strategy(**{name: case[name] for name in Strategy.model_fields if name in case})
-        progress = planned(case["rollout"], strategy, case["gateways"], case["generation"], 0)
+        progress = initial_progress(case["rollout"], strategy, case["gateways"], case["generation"], 0)
         for number, step in enumerate(case["steps"], 1):
             machine = RolloutMachine(strategy, progress, progress.generation, step["at"])
-            answer = happen(machine, step, case.get("author", "author"))
+            rejection = apply_event(machine, step, case.get("author", "author"))
             # Round-trip through the stored form, as if a different gateway led each step.
             progress = progress.model_validate_json(machine.progress.model_dump_json())
-            found = {
+            actual = {
                 "state": progress.state.value,
                 "wave": progress.wave,
                 "generation": progress.generation,
                 "new": {
                     name: share for name in progress.members if (share := progress.share(name))
                 },
-                "answer": answer,
+                "answer": rejection,
             }
             expected = with_current_reason({"answer": None, **step["then"]}, key="answer")
-            yield f"{case['name']}, step {number}", expected, found
+            yield f"{case['name']}, step {number}", expected, actual
 
 
 def callers(folder: Path) -> Iterator[Outcome]:
     """16.10: Which callers get the new rules."""
     for case in lines(folder / "callers.jsonl"):
-        found = has_new_rules(case["rollout"], case["caller"], case["callers"])
-        yield json.dumps(case), case["new"], found
+        actual = has_new_rules(case["rollout"], case["caller"], case["callers"])
+        yield json.dumps(case), case["new"], actual
 
 
 PARTS = (rollouts, callers)

@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from tests.support.cases.domains import Outcome, lines, run
 from tests.support.cases.former_names import translate_rules, translate_write
 from tests.support.cases.reasons import with_current_reason
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
-from tests.support.raw_http import Answer
+from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream
 from tests.support.upstreams import Connection, Upstream
@@ -40,8 +40,8 @@ def echo(connection: Connection) -> None:
     """Respond to each request with its target and Host header."""
     while True:
         request = connection.request()
-        told = {"target": request.raw_target.decode("latin-1"), "host": request.one("host")}
-        connection.reply(b"", "200 OK", f"X-Got: {json.dumps(told)}")
+        echoed = {"target": request.raw_target.decode("latin-1"), "host": request.one("host")}
+        connection.reply(b"", "200 OK", f"X-Got: {json.dumps(echoed)}")
 
 
 class RouteGateway:
@@ -50,22 +50,22 @@ class RouteGateway:
     def __init__(self, hostnames: Sequence[str], folder: Path) -> None:
         self.nats = Nats(jetstream=True).start()
         self.cluster = Cluster(nats=self.nats, enrolled=len(VERSIONS) + 1)
-        self.far = Upstream(echo)
+        self.url_upstream = Upstream(echo)
         self.log = folder / "access.log"
         self.tls_port = free_port()
         self.authorities: dict[str, str] = {}
         self._sent = 0
         self.gateway: Gateway = self.cluster.gateway(self._settings(folder))
         app = {"hostnames": [*hostnames], "sticky": {"header": CALLER}}
-        for app_id, members in ((APP, app), (OTHER, {})):
-            status, body = self.gateway.internal(f"/api/v3/apps/{app_id}", "PUT", members)
+        for app_id, app_fields in ((APP, app), (OTHER, {})):
+            status, body = self.gateway.internal(f"/api/v3/apps/{app_id}", "PUT", app_fields)
             assert status == 201, body
         for version in VERSIONS:
             self.cluster.host(echo, APP, version=version)
         self.cluster.host(echo, OTHER)
 
     def _settings(self, folder: Path) -> Config:
-        chain, key = new_authority("route cases", "example", time.time()).sign(NAMES, time.time())
+        chain, key = new_local_ca("route cases", "example", time.time()).sign(NAMES, time.time())
         files = {"certificate": folder / "site.pem", "key": folder / "site.key"}
         for path, content in zip(files.values(), (chain, key), strict=True):
             path.touch(mode=0o600)
@@ -80,51 +80,51 @@ class RouteGateway:
     def stop(self) -> None:
         """Stop the gateway and all servers."""
         self.cluster.stop()
-        self.far.close()
+        self.url_upstream.close()
         self.nats.stop()
 
     def write(self, rules: Mapping[str, Any]) -> tuple[int, dict[str, Any]]:
         """Apply rules, replacing upstream addresses with the local test server."""
-        own = f"127.0.0.1:{self.far.port}"
+        local_address = f"127.0.0.1:{self.url_upstream.port}"
         text = json.dumps(rules)
         for upstream in (rules.get("upstreams") or {}).values():
             for url in upstream.get("urls", ()) if isinstance(upstream, dict) else ():
                 parts = urlsplit(url)
                 if parts.scheme == "https" and "@" not in parts.netloc:
-                    text = text.replace(f"https://{parts.netloc}", f"http://{own}")
-                    self.authorities[own] = parts.netloc
+                    text = text.replace(f"https://{parts.netloc}", f"http://{local_address}")
+                    self.authorities[local_address] = parts.netloc
         status, body = self.gateway.internal(f"/api/v3/apps/{APP}/rules", "PUT", json.loads(text))
         return status, json.loads(body)
 
-    def ask(self, case: Mapping[str, Any]) -> tuple[str, Answer]:
+    def request(self, case: Mapping[str, Any]) -> tuple[str, RawResponse]:
         """Send the request of a case and return its ID and the response."""
         self._sent += 1
         request_id = f"case-{self._sent}"
-        fields = [f"{name}: {value}" for name, value in case.get("headers", ())]
-        fields.append(f"X-Request-Id: {request_id}")
+        headers = [f"{name}: {value}" for name, value in case.get("headers", ())]
+        headers.append(f"X-Request-Id: {request_id}")
         wanted = case["host"], case["target"], case["method"]
         if "sni" not in case:
-            return request_id, self.gateway.ask(*wanted, *fields)
+            return request_id, self.gateway.request(*wanted, *headers)
         host, target, method = wanted
-        head = "\r\n".join((f"{method} {target} HTTP/1.1", f"Host: {host}", *fields))
+        head = "\r\n".join((f"{method} {target} HTTP/1.1", f"Host: {host}", *headers))
         context = ssl.create_default_context()
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
         with TlsDownstream(("127.0.0.1", self.tls_port), case["sni"], context=context) as client:
             client.send(head.encode("latin1"), b"\r\n\r\n")
-            return request_id, client.answer(method)
+            return request_id, client.read_response(method)
 
-    def logged(self, ids: Sequence[str]) -> dict[str, dict[str, Any]]:
+    def log_entries(self, ids: Sequence[str]) -> dict[str, dict[str, Any]]:
         """Wait for the access log entries of these requests and return them by request ID."""
-        found: dict[str, dict[str, Any]] = {}
+        entries_by_id: dict[str, dict[str, Any]] = {}
 
-        def written() -> bool:
+        def is_logged() -> bool:
             entries = map(json.loads, self.log.read_text().splitlines())
-            found.update((entry["request_id"], entry) for entry in entries)
-            return all(request_id in found for request_id in ids)
+            entries_by_id.update((entry["request_id"], entry) for entry in entries)
+            return all(request_id in entries_by_id for request_id in ids)
 
-        wait_until(written, what="the access log")
-        return found
+        wait_until(is_logged, description="the access log")
+        return entries_by_id
 
 
 @contextlib.contextmanager
@@ -135,8 +135,8 @@ def routing(folder: Path) -> Iterator[RouteGateway]:
         for case in lines(folder / "requests.jsonl")
     }
     others = sorted(name for name in names if not name.endswith(f".{BASE}"))
-    with tempfile.TemporaryDirectory(prefix="smartgw-routes-") as own:
-        gateway = RouteGateway(others, Path(own))
+    with tempfile.TemporaryDirectory(prefix="smartgw-routes-") as local_address:
+        gateway = RouteGateway(others, Path(local_address))
         try:
             yield gateway
         finally:
@@ -153,7 +153,7 @@ def cases(folder: Path) -> Iterator[Outcome]:
 def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
     """15.3 to 15.7, 15.11: Which route a request matches, and what its upstream receives."""
     tables = json.loads((folder / "tables.json").read_text())
-    answers: list[tuple[dict[str, Any], str, Answer]] = []
+    responses: list[tuple[dict[str, Any], str, RawResponse]] = []
     table = None
     for case in lines(folder / "requests.jsonl"):
         if case["table"] != table:
@@ -161,25 +161,25 @@ def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
             rules = {name: value for name, value in tables[table].items() if name != "app_id"}
             status, body = gateway.write(translate_rules(rules))
             assert status in (200, 201), f"{table}: {body}"
-        answers.append((case, *gateway.ask(case)))
-    log = gateway.logged([request_id for _, request_id, _ in answers])
-    for case, request_id, answer in answers:
-        got = outcome(gateway, answer, log[request_id])
+        responses.append((case, *gateway.request(case)))
+    log = gateway.log_entries([request_id for _, request_id, _ in responses])
+    for case, request_id, response in responses:
+        actual = outcome(gateway, response, log[request_id])
         yield (
             json.dumps(case),
             with_current_reason(case["expect"]),
-            {name: got.get(name) for name in case["expect"]},
+            {name: actual.get(name) for name in case["expect"]},
         )
 
 
-def outcome(gateway: RouteGateway, answer: Answer, line: Mapping[str, Any]) -> dict[str, Any]:
+def outcome(gateway: RouteGateway, response: RawResponse, line: Mapping[str, Any]) -> dict[str, Any]:
     """Return the outcome of a request in the format of the case files."""
-    found: dict[str, Any] = {"route": line["route"], "status": answer.status}
-    if got := answer.one("x-got"):
-        told = json.loads(got)
-        found |= {**told, "host": gateway.authorities.get(told["host"], told["host"])}
-    names = {"reason": line["reason"], "allow": answer.one("allow")}
-    return {**found, **names, "location": answer.one("location")}
+    entries_by_id: dict[str, Any] = {"route": line["route"], "status": response.status}
+    if actual := response.header("x-got"):
+        echoed = json.loads(actual)
+        entries_by_id |= {**echoed, "host": gateway.authorities.get(echoed["host"], echoed["host"])}
+    names = {"reason": line["reason"], "allow": response.header("allow")}
+    return {**entries_by_id, **names, "location": response.header("location")}
 
 
 def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
@@ -190,26 +190,26 @@ def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
             at, wanted = body["error"]["pointer"], case["at"]
             yield json.dumps(case), wanted, wanted if at.startswith(wanted or "no fault") else at
         else:
-            hidden = {one["route"]: one["hidden_by"] for one in body["advice"] if one["hidden_by"]}
+            hidden = {advice["route"]: advice["hidden_by"] for advice in body["advice"] if advice["hidden_by"]}
             yield json.dumps(case), (case["at"], case.get("hidden")), (None, hidden)
 
 
 def splits(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
     """15.12: Which upstream a caller is assigned to."""
-    weights, asked = None, []
+    weights, sent_requests = None, []
     for case in lines(folder / "splits.jsonl"):
         if case["to"] != weights:
             weights = case["to"]
-            some: dict[str, object] = {"hosts": {}}
-            upstreams = {name: some for name in weights if name != "hosts"}
+            host_upstream: dict[str, object] = {"hosts": {}}
+            upstreams = {name: host_upstream for name in weights if name != "hosts"}
             routes = [{"name": case["route"], "to": weights}]
             status, body = gateway.write({"routes": routes, "upstreams": upstreams})
             assert status in (200, 201), body
         headers = [[CALLER, case["caller"]]]
         request = {"method": "GET", "host": f"{APP}.{BASE}", "target": "/", "headers": headers}
-        asked.append((case, gateway.ask(request)[0]))
-    log = gateway.logged([request_id for _, request_id in asked])
-    for case, request_id in asked:
+        sent_requests.append((case, gateway.request(request)[0]))
+    log = gateway.log_entries([request_id for _, request_id in sent_requests])
+    for case, request_id in sent_requests:
         yield json.dumps(case), case["upstream"], log[request_id]["upstream"]
 
 

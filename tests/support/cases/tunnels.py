@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from smartgw.base.client_ip import caller_of
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.outcomes import outcome_of
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -22,22 +22,22 @@ from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.requested_model import is_form, requested_model
 from smartgw.features.metering.data.salts import salts_of
-from smartgw.features.tunnels.admission import TunnelTrust, judge
-from smartgw.features.tunnels.anonymous_limit import StrangerLimit
+from smartgw.features.tunnels.admission import TunnelTrust, authorize_handshake
+from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw.routing.clusters.retries import RULES, Failure, Replay, RequestKind, may_retry
-from smartgw.routing.model_catalog import Deployment, Standing, candidates
-from smartgw.routing.tunnels import OpeningNonce
-from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
+from smartgw.routing.model_catalog import Deployment, AppAvailability, candidates
+from smartgw.routing.tunnels import HandshakeNonce
+from smartgw_hosts.http.heads import PASS, Bounds, HeaderClassifier, parse_request
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from smartgw_hosts.tunnel.opening import OpeningRefused, opening_length, read_opening
+from smartgw_hosts.tunnel.opening import HandshakeRefused, handshake_length, read_handshake
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
 from tests.support.cases.former_names import translate_handshake
 from tests.support.cases.models import Catalogs
 from tests.support.cases.reasons import OUTCOMES, REASONS, with_current_reason
 
 _NOW = 1_000.0
-_NAMES = FieldNames(lambda _: PASS)
+_NAMES = HeaderClassifier(lambda _: PASS)
 _READS = ("GET", "HEAD", "OPTIONS")
 _FAILURES = {
     **dict.fromkeys(
@@ -47,7 +47,7 @@ _FAILURES = {
 }
 
 
-def openings(folder: Path) -> Iterator[Outcome]:
+def handshakes(folder: Path) -> Iterator[Outcome]:
     """13.3, 13.5: Which handshakes are accepted, and how the others are rejected."""
     if not (folder / "openings.jsonl").exists():
         return
@@ -57,45 +57,45 @@ def openings(folder: Path) -> Iterator[Outcome]:
         yield (
             f"{case['id']}: {case['why']}",
             case["answer"],
-            opened(gateway | case["with"], request),
+            handshake_response(gateway | case["with"], request),
         )
 
 
-def opened(gateway: Mapping[str, Any], request: bytes) -> dict[str, Any]:
+def handshake_response(gateway: Mapping[str, Any], request: bytes) -> dict[str, Any]:
     """Return the response to a raw handshake request."""
     nonce = None
     if gateway["nonce"] is not None:
-        nonce = OpeningNonce(gateway["nonce"], _NOW - gateway["nonce_age"])
+        nonce = HandshakeNonce(gateway["nonce"], _NOW - gateway["nonce_age"])
         if gateway["nonce_used"]:
-            nonce.take(gateway["nonce"], _NOW)
+            nonce.consume(gateway["nonce"], _NOW)
     head, _, rest = request.partition(b"\r\n\r\n")
     try:
-        length = opening_length(parse_request(head, _NAMES, Bounds()))
-        opening = read_opening(rest, length)
-        admission = judge(opening, nonce, trust_of(gateway), _NOW, gateway["now"])
-    except OpeningRefused as refused:
-        return {"status": refused.status, "reason": refused.fault.value}
-    answer: dict[str, Any] = {"status": 101, "apps": [*admission.apps]}
-    return answer | ({"enrols": True} if admission.token else {})
+        length = handshake_length(parse_request(head, _NAMES, Bounds()))
+        handshake = read_handshake(rest, length)
+        admission = authorize_handshake(handshake, nonce, tunnel_trust(gateway), _NOW, gateway["now"])
+    except HandshakeRefused as refused:
+        return {"status": refused.status, "reason": refused.reason.value}
+    response: dict[str, Any] = {"status": 101, "apps": [*admission.apps]}
+    return response | ({"enrols": True} if admission.token else {})
 
 
-def trust_of(gateway: Mapping[str, Any]) -> TunnelTrust:
+def tunnel_trust(gateway: Mapping[str, Any]) -> TunnelTrust:
     """Build the tunnel trust settings of the gateway that the cases describe."""
     enrollments = {
-        one["host"]: Enrollment(
-            one["host"],
-            PublicKey.parse(one["key"]),
-            one["cluster"],
-            tuple(one["apps"]),
-            one["expires"],
+        entry["host"]: Enrollment(
+            entry["host"],
+            PublicKey.parse(entry["key"]),
+            entry["cluster"],
+            tuple(entry["apps"]),
+            entry["expires"],
         )
-        for one in gateway["enrolments"]
+        for entry in gateway["enrolments"]
     }
     tokens = {
-        one["id"]: EnrollmentToken(
-            one["id"], one["sha256"], tuple(one["apps"]), one["uses"], one["expires"], one["prefix"]
+        entry["id"]: EnrollmentToken(
+            entry["id"], entry["sha256"], tuple(entry["apps"]), entry["uses"], entry["expires"], entry["prefix"]
         )
-        for one in gateway["tokens"]
+        for entry in gateway["tokens"]
     }
     return TunnelTrust(
         cluster=gateway["cluster"],
@@ -113,7 +113,7 @@ def retries(folder: Path) -> Iterator[Outcome]:
     This checks only the retry rules. tests/e2e/gateway/test_tunnel_retries.py runs many of the
     cases against a real gateway, including `goaway_higher`, which never reaches these rules.
     """
-    for request, event, body, began, left, attempt, others, budget, then, why in rows(
+    for request, event, body, began, left, attempt, others, budget, then, description in rows(
         folder / "retries.tsv"
     ):
         if event == "goaway_higher":
@@ -137,25 +137,25 @@ def retries(folder: Path) -> Iterator[Outcome]:
             found = "502"
         else:
             found = f"502:{'none' if failure is Failure.TUNNEL_REFUSED and began == 'no' else left}"
-        yield f"{request} {event}: {why}", then, found
+        yield f"{request} {event}: {description}", then, found
 
 
 def callers(folder: Path) -> Iterator[Outcome]:
     """13.12: Unauthenticated clients are rate limited, but enrolled hosts are not."""
     for case in lines(folder / "callers.jsonl"):
-        limit = StrangerLimit()
-        wanted = [event[3] for event in case["events"]]
-        got = [_opening_of(limit, *event[:3]) for event in case["events"]]
-        yield f"{case['id']}: {case['why']}", wanted, got
+        limit = HandshakeLimiter()
+        expected = [event[3] for event in case["events"]]
+        actual = [_handshake_status(limit, *event[:3]) for event in case["events"]]
+        yield f"{case['id']}: {case['why']}", expected, actual
 
 
-def _opening_of(limit: StrangerLimit, now: float, address: str, kind: str) -> int | list[int]:
+def _handshake_status(limit: HandshakeLimiter, now: float, address: str, kind: str) -> int | list[int]:
     """Return the status of a handshake, with Retry-After for a 429."""
-    caller = caller_of(address)
+    caller = client_ip_key(address)
     wait = limit.wait(caller, now, known=kind != "stranger")
     if wait:
         return [429, math.ceil(wait)]
-    limit.judged(caller, now, good=kind == "good")
+    limit.record_result(caller, now, succeeded=kind == "good")
     return 101 if kind == "good" else 403
 
 
@@ -168,22 +168,22 @@ def bodies(folder: Path) -> Iterator[Outcome]:
             held.feed(body)
             held.finish()
             model = requested_model(held, kind, case["default"])
-            answer: dict[str, Any] = {"model": model}
+            response: dict[str, Any] = {"model": model}
         except BadCall:
-            answer = {"status": 400, "reason": "invalid_request_body"}
-        yield f"{case['id']}: {case['why']}", with_current_reason(case["answer"]), answer
+            response = {"status": 400, "reason": "invalid_request_body"}
+        yield f"{case['id']}: {case['why']}", with_current_reason(case["answer"]), response
 
 
 def draws(folder: Path) -> Iterator[Outcome]:
     """13.17: Deployments are chosen by weight among those that are available."""
-    for deployments, can_serve, number, wanted in rows(folder / "draws.tsv"):
+    for deployments, can_serve, number, expected in rows(folder / "draws.tsv"):
         parts = [part.split(":") for part in deployments.split()]
-        made = tuple(Deployment(name, name, int(weight)) for name, weight in parts)
-        serving = {name: Standing.AWAY for name, _ in parts}
-        serving |= dict.fromkeys(can_serve.replace("-", "").split(), Standing.SERVING)
-        order = candidates(made, serving, partial(float, number), peers=False)
-        got = order[0].deployment.deployment_id if order else "-"
-        yield f"{deployments} of {can_serve} at {number}", wanted, got
+        weighted = tuple(Deployment(name, name, int(weight)) for name, weight in parts)
+        serving = {name: AppAvailability.AWAY for name, _ in parts}
+        serving |= dict.fromkeys(can_serve.replace("-", "").split(), AppAvailability.SERVING)
+        order = candidates(weighted, serving, partial(float, number), peers=False)
+        actual = order[0].deployment.deployment_id if order else "-"
+        yield f"{deployments} of {can_serve} at {number}", expected, actual
 
 
 def salts(folder: Path) -> Iterator[Outcome]:
@@ -197,33 +197,33 @@ def salts(folder: Path) -> Iterator[Outcome]:
 
 def outcomes(folder: Path) -> Iterator[Outcome]:
     """13.21: Each request has exactly one outcome."""
-    for status, reason, wanted, why in rows(folder / "outcomes.tsv"):
+    for status, reason, expected, description in rows(folder / "outcomes.tsv"):
         known = None if reason == "-" else Reason(REASONS.get(reason, reason))
-        wanted = OUTCOMES.get(wanted, wanted)
-        yield f"{status} {reason}: {why}", wanted, outcome_of(int(status), known).value
+        expected = OUTCOMES.get(expected, expected)
+        yield f"{status} {reason}: {description}", expected, outcome_of(int(status), known).value
 
 
 def models(folder: Path) -> Iterator[Outcome]:
     """13.14, 13.16, 13.17: Where catalog calls are routed, and how others are rejected."""
 
-    async def found() -> list[Outcome]:
+    async def run_calls() -> list[Outcome]:
         gateway = Catalogs(json.loads((folder / "catalogues.json").read_text()))
         return [
-            (f"{case['id']}: {case['why']}", case["answer"], _answered(case, gateway.call(case)))
+            (f"{case['id']}: {case['why']}", case["answer"], _normalize_result(case, gateway.call(case)))
             for case in lines(folder / "models.jsonl")
         ]
 
     if (folder / "models.jsonl").exists():
-        yield from asyncio.run(found())
+        yield from asyncio.run(run_calls())
 
 
-def _answered(case: Mapping[str, Any], got: dict[str, Any]) -> Any:
+def _normalize_result(case: Mapping[str, Any], actual: dict[str, Any]) -> Any:
     """Convert a result to the case format, where several deployments may be acceptable."""
-    chosen = got.get("deployment")
-    return case["answer"] if chosen in case["answer"].get("deployments", ()) else got
+    chosen = actual.get("deployment")
+    return case["answer"] if chosen in case["answer"].get("deployments", ()) else actual
 
 
-PARTS: tuple[Part, ...] = (openings, retries, callers, bodies, draws, salts, outcomes, models)
+PARTS: tuple[Part, ...] = (handshakes, retries, callers, bodies, draws, salts, outcomes, models)
 
 
 if __name__ == "__main__":

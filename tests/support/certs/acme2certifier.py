@@ -15,11 +15,11 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from smartgw_certs.local import LocalAuthority, new_authority
+from smartgw_certs.local import LocalCa, new_local_ca
 from tests.support.servers import Server
 
 PROFILES = {"shortlived": "https://authority.example/shortlived"}
-SIGNS_AS = "authority.example"
+CAA_IDENTITY = "authority.example"
 EXTERNAL_KEY = "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LXNlY3JldC0"
 """The external account binding key of the account `smartgw`."""
 _SERVE = """\
@@ -53,11 +53,11 @@ class Acme2Certifier(Server):
 
     def __init__(self, *, external: bool = False) -> None:
         super().__init__()
-        authority = new_authority("acme2certifier", "example.com", time.time())
+        ca = new_local_ca("acme2certifier", "example.com", time.time())
         (self.folder / "certs").mkdir()
-        (self.folder / "ca.pem").write_bytes(authority.root)
-        (self.folder / "ca.key").write_bytes(authority.key)
-        (self.folder / "ca.crl").write_bytes(_nothing_revoked(authority))
+        (self.folder / "ca.pem").write_bytes(ca.root)
+        (self.folder / "ca.key").write_bytes(ca.key)
+        (self.folder / "ca.crl").write_bytes(_empty_crl(ca))
         (self.folder / "keys.json").write_text(json.dumps({"smartgw": EXTERNAL_KEY}))
         sections: dict[str, dict[str, object]] = {
             "CAhandler": {
@@ -71,7 +71,7 @@ class Acme2Certifier(Server):
             "DBhandler": {"dbfile": self.folder / "a2c.db"},
             "Challenge": {"challenge_validation_disable": True, "dns_persist_01_support": True},
             "Account": {"contact_check_disable": True},
-            "Directory": {"caaidentities": json.dumps([SIGNS_AS])},
+            "Directory": {"caaidentities": json.dumps([CAA_IDENTITY])},
             "Order": {"profiles": json.dumps(PROFILES)},
         }
         if external:
@@ -80,8 +80,8 @@ class Acme2Certifier(Server):
                 "key_file": self.folder / "keys.json",
             }
         text = "\n".join(
-            f"[{name}]\n" + "".join(f"{key}: {value}\n" for key, value in members.items())
-            for name, members in sections.items()
+            f"[{name}]\n" + "".join(f"{key}: {value}\n" for key, value in options.items())
+            for name, options in sections.items()
         )
         (self.folder / "acme_srv.cfg").write_text(text)
 
@@ -96,8 +96,8 @@ class Acme2Certifier(Server):
             # Without this, challenges are validated on privileged ports.
             "ACME2CERTIFIER_I_KNOW_THE_RISK": 1,
         }
-        words = [f"{name}={value}" for name, value in variables.items()]
-        return ["env", *words, sys.executable, "-c", _SERVE, str(self.port)]
+        assignments = [f"{name}={value}" for name, value in variables.items()]
+        return ["env", *assignments, sys.executable, "-c", _SERVE, str(self.port)]
 
     def orders(self) -> list[dict[str, Any]]:
         """Return the order payloads that the server has received."""
@@ -106,18 +106,18 @@ class Acme2Certifier(Server):
 
     def ready(self) -> bool:
         try:
-            with urllib.request.urlopen(self.directory, timeout=5) as answer:
-                return bool(answer.read())
+            with urllib.request.urlopen(self.directory, timeout=5) as response:
+                return bool(response.read())
         except OSError:
             return False
 
 
-def _nothing_revoked(authority: LocalAuthority) -> bytes:
+def _empty_crl(ca: LocalCa) -> bytes:
     """Return an empty certificate revocation list in PEM format."""
-    root = x509.load_pem_x509_certificate(authority.root)
-    key = serialization.load_pem_private_key(authority.key, None)
+    root = x509.load_pem_x509_certificate(ca.root)
+    key = serialization.load_pem_private_key(ca.key, None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     now = datetime.now(UTC)
-    made = x509.CertificateRevocationListBuilder().issuer_name(root.subject)
-    made = made.last_update(now).next_update(now + timedelta(days=1))
-    return made.sign(key, SHA256()).public_bytes(serialization.Encoding.PEM)
+    builder = x509.CertificateRevocationListBuilder().issuer_name(root.subject)
+    builder = builder.last_update(now).next_update(now + timedelta(days=1))
+    return builder.sign(key, SHA256()).public_bytes(serialization.Encoding.PEM)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from smartgw_certs.local import new_authority
+from smartgw_certs.local import new_local_ca
 from tests.support.servers import Server, find_binary, free_port
 
 
@@ -21,9 +21,9 @@ class Pebble(Server):
         self._management = free_port()
         self._dns_port = dns_port
         self._variables = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "15", **variables}
-        authority = new_authority("pebble's listener", "localhost", time.time())
-        chain, key = authority.sign(["localhost"], time.time())
-        for name, content in (("ca.pem", authority.root), ("site.pem", chain), ("site.key", key)):
+        ca = new_local_ca("pebble's listener", "localhost", time.time())
+        chain, key = ca.sign(["localhost"], time.time())
+        for name, content in (("ca.pem", ca.root), ("site.pem", chain), ("site.key", key)):
             (self.folder / name).write_bytes(content)
         self._settings: dict[str, str | int] = {
             "listenAddress": f"127.0.0.1:{self.port}",
@@ -34,7 +34,7 @@ class Pebble(Server):
             "tlsPort": 443,
         }
 
-    def look_at(self, http_port: int) -> None:
+    def set_http01_port(self, http_port: int) -> None:
         """Set the port for http-01 validation. Call this before starting the server."""
         self._settings["httpPort"] = http_port
 
@@ -60,19 +60,19 @@ class Pebble(Server):
         """Return the serial numbers of the issued certificates."""
         return re.findall(r"Issued certificate serial (\w+)", self.log())
 
-    def signed(self, serial: str) -> str:
+    def hostname_for_serial(self, serial: str) -> str:
         """Return the hostname of an issued certificate, ignoring its wildcard name."""
         status = self._get(f"https://localhost:{self._management}/cert-status-by-serial/{serial}")
-        found = x509.load_pem_x509_certificate(json.loads(status)["Certificate"].encode())
-        names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        certificate = x509.load_pem_x509_certificate(json.loads(status)["Certificate"].encode())
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         return names.get_values_for_type(x509.DNSName)[-1].removeprefix("*.")
 
     def command(self) -> list[str]:
-        words = [f"{name}={value}" for name, value in self._variables.items()]
+        assignments = [f"{name}={value}" for name, value in self._variables.items()]
         dns = ["-dnsserver", f"127.0.0.1:{self._dns_port}"] if self._dns_port else []
         binary = find_binary("pebble", "SMARTGW_PEBBLE")
         (self.folder / "pebble.json").write_text(json.dumps({"pebble": self._settings}))
-        return ["env", *words, binary, "-config", str(self.folder / "pebble.json"), *dns]
+        return ["env", *assignments, binary, "-config", str(self.folder / "pebble.json"), *dns]
 
     def ready(self) -> bool:
         try:
@@ -82,6 +82,6 @@ class Pebble(Server):
 
     def _get(self, url: str) -> bytes:
         context = ssl.create_default_context(cafile=self.ca_file)
-        with urllib.request.urlopen(url, context=context, timeout=5) as answer:
-            found: bytes = answer.read()
-        return found
+        with urllib.request.urlopen(url, context=context, timeout=5) as response:
+            certificate: bytes = response.read()
+        return certificate

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
-from tests.support.cases.dns import Core, Wire
+from tests.support.cases.dns import LookupBackend, SocketBackend
 from tests.support.dns.servers import Knot
 from tests.support.paths import DATA_DIR
 from tests.support.servers import find_binary
@@ -213,7 +213,7 @@ kdig @ SOA +proxy=192.0.2.1#5300-192.0.2.2#53
 _DROPPED = re.compile(
     r"^;; (Query time|WHEN|SERVER|From|MSG SIZE|Received|Time|global options|Got answer)|^; <<>>|^$"
 )
-_SAME = (
+_NORMALIZATIONS = (
     (re.compile(r"\s+"), " "),
     (re.compile(r"id: \d+"), "id"),
     (re.compile(r"COOKIE: [0-9A-Fa-f]+"), "COOKIE:"),
@@ -221,7 +221,7 @@ _SAME = (
     (re.compile(r"TSIG (\S+) \d+ 300 0 \d+"), r"TSIG \1"),
     (re.compile(r"reply ID \(\d+\) is different from query ID \(\d+\)"), "reply ID"),
 )
-_BEGINS = re.compile(r"->>HEADER<<- opcode: (\w+)[,;] status: (\w+)[,;] id")
+_HEADER_LINE = re.compile(r"->>HEADER<<- opcode: (\w+)[,;] status: (\w+)[,;] id")
 _FLAGS = re.compile(r"flags: ([a-z ]*);", re.IGNORECASE)
 _SECTION = re.compile(r"^;; (\w+) (?:PSEUDO)?SECTION:$")
 PARTS = ("header", "flags", "question", "answer", "authority", "additional", "edns", "tsig", "said")
@@ -236,7 +236,7 @@ class KnotWithCookies(Knot):
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class ToolOutput:
     """A DNS message as printed by a tool, or the tool's error if none arrived.
 
     Attributes:
@@ -263,18 +263,18 @@ class Difference:
     part: str
     theirs: frozenset[str]
     ours: frozenset[str]
-    tell: tuple[Heard, Heard]
+    messages: tuple[ToolOutput, ToolOutput]
 
 
 @dataclass(frozen=True, slots=True)
-class Meant:
+class ExpectedDifference:
     """An intended difference. `label` is the start of its entry in docs/dns.md."""
 
-    what: str
-    when: Callable[[Difference], bool]
+    label: str
+    applies: Callable[[Difference], bool]
 
 
-def heard(text: str) -> list[Heard]:
+def parse_tool_output(text: str) -> list[ToolOutput]:
     """Parse the output of dig or kdig."""
     messages: list[dict[str, set[str]]] = [{}]
     part = "said"
@@ -282,9 +282,9 @@ def heard(text: str) -> list[Heard]:
         if _DROPPED.search(line):
             part = "said"
             continue
-        for pattern, same in _SAME:
+        for pattern, same in _NORMALIZATIONS:
             line = pattern.sub(same, line)
-        begins, flags, section = (p.search(line) for p in (_BEGINS, _FLAGS, _SECTION))
+        begins, flags, section = (p.search(line) for p in (_HEADER_LINE, _FLAGS, _SECTION))
         if begins:
             if "header" in messages[-1]:
                 messages.append({})
@@ -296,39 +296,39 @@ def heard(text: str) -> list[Heard]:
         else:
             messages[-1].setdefault(part, set()).add(line.strip("; ").rstrip())
     return [
-        Heard({part: frozenset(lines) for part, lines in found.items()})
+        ToolOutput({part: frozenset(lines) for part, lines in found.items()})
         for found in messages
         # Knot first demands its own cookie, so compare the response to the retry.
         if "QUERY BADCOOKIE" not in found.get("header", ())
     ]
 
 
-def ask(words: Sequence[str], port: int) -> list[Heard]:
+def run_query(words: Sequence[str], port: int) -> list[ToolOutput]:
     """Run a command against a loopback port."""
     tool, *rest = words
-    patience = ("-r", "+tries=1", "+timeout=2") if tool == "dig" else ("+retry=0", "+timeout=2")
+    timeout_flags = ("-r", "+tries=1", "+timeout=2") if tool == "dig" else ("+retry=0", "+timeout=2")
     argv = [find_binary(tool, f"SMARTGW_TEST_{tool.upper()}"), "@127.0.0.1", "-p", str(port)]
-    done = subprocess.run(
-        [*argv, *patience, *rest],
+    process = subprocess.run(
+        [*argv, *timeout_flags, *rest],
         capture_output=True,
         text=True,
         timeout=60,
         env={**os.environ, "LC_ALL": "C"},
     )
-    return heard(done.stdout + done.stderr)
+    return parse_tool_output(process.stdout + process.stderr)
 
 
 def differences(
-    words: tuple[str, ...], theirs: Sequence[Heard], ours: Sequence[Heard]
+    words: tuple[str, ...], theirs: Sequence[ToolOutput], ours: Sequence[ToolOutput]
 ) -> Iterator[Difference]:
     """Yield the sections in which the responses to a command differ."""
-    nothing = Heard({})
+    empty_output = ToolOutput({})
     for number in range(max(len(theirs), len(ours))):
-        one, two = (both[number] if number < len(both) else nothing for both in (theirs, ours))
+        their_output, our_output = (both[number] if number < len(both) else empty_output for both in (theirs, ours))
         for part in PARTS:
-            if one[part] != two[part]:
+            if their_output[part] != our_output[part]:
                 yield Difference(
-                    words, part, one[part] - two[part], two[part] - one[part], (one, two)
+                    words, part, their_output[part] - our_output[part], our_output[part] - their_output[part], (their_output, our_output)
                 )
 
 
@@ -342,58 +342,58 @@ def commands(patterns: Sequence[str]) -> list[tuple[str, ...]]:
     ]
 
 
-_MORE = re.compile("NSID|EXPIRE")
+_EXTRA_EDNS_OPTIONS = re.compile("NSID|EXPIRE")
 _META = frozenset(("TYPE0", "OPT", "TSIG", "TKEY", "MAILB", "MAILA"))
 _APEX_SERVERS = frozenset(("ns1", "ns2"))
 
 
-def _servers_beside(it: Difference) -> bool:
+def _only_we_add_nameservers(difference: Difference) -> bool:
     """Return whether only our response includes the name servers and their addresses."""
-    owners = {line.split()[0].lower().removesuffix(f".{ORIGIN}.") for line in it.ours}
-    if it.part == "authority":
-        return all(line.split()[3] == "NS" for line in it.ours) and not it.theirs
-    return it.part == "additional" and owners <= _APEX_SERVERS and not it.theirs
+    owners = {line.split()[0].lower().removesuffix(f".{ORIGIN}.") for line in difference.ours}
+    if difference.part == "authority":
+        return all(line.split()[3] == "NS" for line in difference.ours) and not difference.theirs
+    return difference.part == "additional" and owners <= _APEX_SERVERS and not difference.theirs
 
 
-def _asks(it: Difference, *words: str) -> bool:
-    return all(word in it.words for word in words)
+def _has_arguments(difference: Difference, *words: str) -> bool:
+    return all(word in difference.words for word in words)
 
 
-def _says_more(it: Difference) -> bool:
+def _only_knot_adds_options(difference: Difference) -> bool:
     """Return whether only Knot's response includes these EDNS options."""
-    return it.part == "edns" and not it.ours and all(_MORE.match(line) for line in it.theirs)
+    return difference.part == "edns" and not difference.ours and all(_EXTRA_EDNS_OPTIONS.match(line) for line in difference.theirs)
 
 
-MEANT = (
-    Meant("NS of the apex beside an answer", _servers_beside),
-    Meant("NSID and EXPIRE", _says_more),
-    Meant(
+EXPECTED_DIFFERENCES = (
+    ExpectedDifference("NS of the apex beside an answer", _only_we_add_nameservers),
+    ExpectedDifference("NSID and EXPIRE", _only_knot_adds_options),
+    ExpectedDifference(
         "a cookie that is asked for first",
-        lambda it: it.part == "said" and all("cookie" in line.lower() for line in it.theirs),
+        lambda difference: difference.part == "said" and all("cookie" in line.lower() for line in difference.theirs),
     ),
-    Meant(
+    ExpectedDifference(
         "a query without a question but with a cookie",
-        lambda it: _asks(it, "+header-only"),
+        lambda difference: _has_arguments(difference, "+header-only"),
     ),
-    Meant("a malformed client subnet", lambda it: _asks(it, "+ednsopt=8:abcd")),
-    Meant(
+    ExpectedDifference("a malformed client subnet", lambda difference: _has_arguments(difference, "+ednsopt=8:abcd")),
+    ExpectedDifference(
         "NOTIFY and UPDATE",
-        lambda it: (
-            _asks(it, "+opcode=notify") or _asks(it, "+opcode=update") or _asks(it, "NOTIFY=1")
+        lambda difference: (
+            _has_arguments(difference, "+opcode=notify") or _has_arguments(difference, "+opcode=update") or _has_arguments(difference, "NOTIFY=1")
         ),
     ),
-    Meant("ANY over UDP", lambda it: "ANY" in it.words and not _asks(it, "+tcp")),
-    Meant("ANY below a DNAME or at an alias", lambda it: _asks(it, "ANY", "+tcp")),
-    Meant(
+    ExpectedDifference("ANY over UDP", lambda difference: "ANY" in difference.words and not _has_arguments(difference, "+tcp")),
+    ExpectedDifference("ANY below a DNAME or at an alias", lambda difference: _has_arguments(difference, "ANY", "+tcp")),
+    ExpectedDifference(
         "transfers without a key",
-        lambda it: any(word in it.words for word in ("AXFR", "IXFR=1")) and it.part != "tsig",
+        lambda difference: any(word in difference.words for word in ("AXFR", "IXFR=1")) and difference.part != "tsig",
     ),
-    Meant("types that are for messages", lambda it: not _META.isdisjoint(it.words)),
-    Meant("CH", lambda it: _asks(it, "TXT") and ("CH" in it.words)),
+    ExpectedDifference("types that are for messages", lambda difference: not _META.isdisjoint(difference.words)),
+    ExpectedDifference("CH", lambda difference: _has_arguments(difference, "TXT") and ("CH" in difference.words)),
 )
 
 # These differences occur in almost every response.
-USUAL = {"NS of the apex beside an answer", "a cookie that is asked for first"}
+COMMON_DIFFERENCES = {"NS of the apex beside an answer", "a cookie that is asked for first"}
 
 
 def main(argv: Sequence[str]) -> int:
@@ -404,34 +404,34 @@ def main(argv: Sequence[str]) -> int:
     )
     args = parser.parse_args(argv)
     text = ZONE.read_text()
-    wire = Wire(Core())
+    wire = SocketBackend(LookupBackend())
     wire.responder.catalog = wire.core.read(text)
-    asked = found = same = 0
+    query_count = found = same = 0
     used: Counter[str] = Counter()
     with KnotWithCookies({ORIGIN: text}) as knot:
         for words in commands(args.patterns):
-            asked += 1
-            odd: set[str | None] = set()
-            for it in differences(words, ask(words, knot.port), ask(words, wire.port)):
-                reason = next((meant.what for meant in MEANT if meant.when(it)), None)
-                odd.add(reason)
+            query_count += 1
+            reasons: set[str | None] = set()
+            for difference in differences(words, run_query(words, knot.port), run_query(words, wire.port)):
+                reason = next((expected.label for expected in EXPECTED_DIFFERENCES if expected.applies(difference)), None)
+                reasons.add(reason)
                 if reason is not None:
                     used[reason] += 1
                     continue
                 found += 1
-                print(f"{shlex.join(words)}: {it.part}: theirs {_shown(it.theirs)}")
-                print(f"    ours {_shown(it.ours)}")
-            same += odd <= USUAL
-    idle = [meant.what for meant in MEANT if not used[meant.what] and not args.patterns]
-    for what in idle:
-        print(f"expected difference no longer occurs: {what}")
+                print(f"{shlex.join(words)}: {difference.part}: theirs {_format_lines(difference.theirs)}")
+                print(f"    ours {_format_lines(difference.ours)}")
+            same += reasons <= COMMON_DIFFERENCES
+    unused = [expected.label for expected in EXPECTED_DIFFERENCES if not used[expected.label] and not args.patterns]
+    for label in unused:
+        print(f"expected difference no longer occurs: {label}")
     print(f"meant: {dict(used)}")
-    print(f"{asked} commands, {same} identical except for {' and '.join(sorted(USUAL))}")
+    print(f"{query_count} commands, {same} identical except for {' and '.join(sorted(COMMON_DIFFERENCES))}")
     print(f"{found} unexpected differences")
-    return 1 if found or idle else 0
+    return 1 if found or unused else 0
 
 
-def _shown(lines: frozenset[str]) -> str:
+def _format_lines(lines: frozenset[str]) -> str:
     return "; ".join(sorted(lines)) or "nothing"
 
 

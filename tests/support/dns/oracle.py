@@ -167,7 +167,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args(argv)
     zones = [generate(args.seed, number) for number in range(args.zones)]
-    catalog = Catalog.of(master.read(zone.text, most_records=1_000) for zone in zones)
+    catalog = Catalog.of(master.read(zone.text, max_records=1_000) for zone in zones)
     agreed: Counter[str] = Counter()
     found = asked = 0
     with running({zone.origin: zone.text for zone in zones}) as servers:

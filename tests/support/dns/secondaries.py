@@ -273,7 +273,7 @@ class Primaries:
                 if (one.catalog or zone in one.text) and serial_at(one.port, zone) != wanted
             ]
 
-        wait_until(lambda: not late(), within, what=lambda: "\n".join(late()))
+        wait_until(lambda: not late(), within, description=lambda: "\n".join(late()))
 
     def metric(self, name: str) -> list[float]:
         """The value of a metric at each running gateway."""

@@ -9,7 +9,7 @@ from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.features.dns.catalog import Version, Zones
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.dns.store import ZoneStore
-from smartgw.state.desired import Desired, StateDifference
+from smartgw.state.desired import ConfigState, StateDiff
 from smartgw.state.interface import Conflict
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, edit
@@ -36,7 +36,7 @@ class ZoneGateway(OneGateway):
         self.zones.start()
         await super().start()
         await until(lambda: self.store.live, what=self.store.fault)
-        self.zones.follow(self.store.desired, ())
+        self.zones.apply(self.store.state, ())
         await until(lambda: self.zones.known)
 
     async def stop(self) -> None:
@@ -72,9 +72,9 @@ class ZoneGateway(OneGateway):
         """Answer a `NAME TYPE` query from the active zones."""
         return ask(question, *self.zones.catalog)
 
-    def _on_change(self, desired: Desired, difference: StateDifference) -> None:
+    def _on_change(self, desired: ConfigState, difference: StateDiff) -> None:
         super()._on_change(desired, difference)
-        self.zones.follow(desired, changed_zones(difference))
+        self.zones.apply(desired, changed_zones(difference))
 
     def _count(self, catalog: Catalog) -> None:
         assert catalog is self.zones.catalog

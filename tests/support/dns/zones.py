@@ -9,7 +9,7 @@ import dns.rdatatype
 from hypothesis import strategies as st
 
 from smartgw_dns.zones import master
-from smartgw_dns.zones.catalog import Answer, Catalog, Owned
+from smartgw_dns.zones.catalog import Answer, Catalog, OwnedRRset
 from smartgw_dns.zones.edits import Change, EditRefused, build, edit
 from smartgw_dns.zones.zone import ASTERISK, RRset, Zone, text_of, type_text, wire_of
 
@@ -47,7 +47,7 @@ def ask(question: str, *zones: Zone) -> str:
     return " | ".join(parts)
 
 
-def lines(owned: Owned) -> list[str]:
+def lines(owned: OwnedRRset) -> list[str]:
     """Format records as `owner type rdata`, or as the owner and TTL for an SOA."""
     head = f"{text_of(owned.owner)} {type_text(owned.rrset.rdtype)}"
     if owned.rrset.rdtype == 6:

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.domains import hints
-from smartgw.features.domains.hints import Expected
-from smartgw.features.domains.prober import ProofProber, Seen
-from smartgw.features.domains.proofs import DomainProof, ProofFault
-from smartgw_dns.authority import Authority
+from smartgw.features.domains.hints import ProofRecord
+from smartgw.features.domains.prober import ProofProber, CheckResult
+from smartgw.features.domains.proofs import DomainProof, ProofFailure
+from smartgw_dns.authority import NameServerClient
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_hosts.protocol.addresses import public
+from smartgw_hosts.protocol.addresses import check_public_ip
 from tests.support.dns.zones import zone
 
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
@@ -38,12 +38,12 @@ class Tenant:
     def __init__(self, domain: str, resolver: tuple[str, int]) -> None:
         self.claim = Claimed(domain)
         self.records: Records = {}
-        authority = Authority(self.catalog, [resolver], self.judge)
+        authority = NameServerClient(self.catalog, [resolver], self.judge)
         self._prober = ProofProber(authority, self.judge, lambda: [BASE], lambda: RESERVED)
 
     def judge(self, address: str) -> str | None:
         """Reject private addresses."""
-        return public(address)
+        return check_public_ip(address)
 
     def catalog(self) -> Catalog:
         """Return the gateway's own zones, which here include the tenant's zone."""
@@ -51,20 +51,20 @@ class Tenant:
         ours = zone("* A 198.51.100.7\n@ A 198.51.100.7\n", f"{BASE}.")
         return Catalog.of([ours, zone("".join(lines), "example.com.")])
 
-    def expected(self, proof: DomainProof) -> Expected:
+    def expected(self, proof: DomainProof) -> ProofRecord:
         """Return the record that the claim requires for a proof."""
         return next(one for one in self.all_expected if one.proof is proof)
 
     @property
-    def all_expected(self) -> tuple[Expected, ...]:
+    def all_expected(self) -> tuple[ProofRecord, ...]:
         claim = self.claim
-        return hints.expected(claim.domain, claim.app_id, claim.token, BASE, "example.com")
+        return hints.expected_records(claim.domain, claim.app_id, claim.token, BASE, "example.com")
 
-    async def look(self) -> Seen:
+    async def look(self) -> CheckResult:
         """Run the gateway's check of the claim."""
-        return await self._prober.look(self.claim)
+        return await self._prober.check(self.claim)
 
-    def obey(self, seen: Seen) -> None:
+    def obey(self, seen: CheckResult) -> None:
         """Follow the hint literally."""
         hint = hints.hint(seen.finding, seen.proof, self.all_expected)
         if found := re.search(r"the record has the wrong name (\S+): delete it", hint):
@@ -91,48 +91,48 @@ def txt(tenant: Tenant, name: str = "", value: str = "") -> Records:
 
 
 Mistake = Callable[[Tenant], Records]
-MISTAKES: dict[str, tuple[Mistake, ProofFault]] = {
-    "nothing": (lambda t: {}, ProofFault.NOTHING_THERE),
+MISTAKES: dict[str, tuple[Mistake, ProofFailure]] = {
+    "nothing": (lambda t: {}, ProofFailure.NOT_FOUND),
     "the zone's name doubled": (
         lambda t: txt(t, f"{t.expected(DomainProof.TXT).name}.example.com"),
-        ProofFault.WRONG_NAME,
+        ProofFailure.WRONG_NAME,
     ),
-    "at the domain itself": (lambda t: txt(t, t.claim.domain), ProofFault.WRONG_NAME),
+    "at the domain itself": (lambda t: txt(t, t.claim.domain), ProofFailure.WRONG_NAME),
     "at the domain above": (
         lambda t: txt(t, "_smartgw-challenge.example.com"),
-        ProofFault.WRONG_NAME,
+        ProofFailure.WRONG_NAME,
     ),
     "with quotes": (
         lambda t: txt(t, value=f'\\"{t.expected(DomainProof.TXT).value}\\"'),
-        ProofFault.ALTERED,
+        ProofFailure.ALTERED,
     ),
     "in capitals": (
         lambda t: txt(t, value=t.expected(DomainProof.TXT).value.upper()),
-        ProofFault.ALTERED,
+        ProofFailure.ALTERED,
     ),
-    "the token alone": (lambda t: txt(t, value=TOKEN), ProofFault.ALTERED),
-    "another app's": (lambda t: txt(t, value=f"smartgw-verify={OTHER}"), ProofFault.OTHER_VALUE),
+    "the token alone": (lambda t: txt(t, value=TOKEN), ProofFailure.ALTERED),
+    "another app's": (lambda t: txt(t, value=f"smartgw-verify={OTHER}"), ProofFailure.OTHER_VALUE),
     "an alias of the app's hostname": (
         lambda t: {(t.claim.domain, "CNAME"): f"shop.{BASE}."},
-        ProofFault.SHARED_TARGET,
+        ProofFailure.SHARED_TARGET,
     ),
     "another claim's name": (
         lambda t: {(t.claim.domain, "CNAME"): f"{OTHER}.verify.{BASE}."},
-        ProofFault.OTHER_VALUE,
+        ProofFailure.OTHER_VALUE,
     ),
     "an alias without its last dot": (
         lambda t: {(t.claim.domain, "CNAME"): entered(t.expected(DomainProof.CNAME).value)},
-        ProofFault.OTHER_VALUE,
+        ProofFailure.OTHER_VALUE,
     ),
-    "a flattened alias": (lambda t: {(t.claim.domain, "A"): "198.51.100.7"}, ProofFault.NO_CNAME),
+    "a flattened alias": (lambda t: {(t.claim.domain, "A"): "198.51.100.7"}, ProofFailure.NO_CNAME),
     "an alias of itself": (
         lambda t: {(t.claim.domain, "CNAME"): f"{t.claim.domain}."},
-        ProofFault.LOOP,
+        ProofFailure.LOOP,
     ),
     "the alias with the zone's name doubled": (
         lambda t: {
             (f"{t.claim.domain}.example.com", "CNAME"): f"{t.expected(DomainProof.CNAME).value}."
         },
-        ProofFault.WRONG_NAME,
+        ProofFailure.WRONG_NAME,
     ),
 }

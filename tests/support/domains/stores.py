@@ -3,7 +3,7 @@
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.records import DomainClaim, DomainProber
 from smartgw.features.domains.service import DomainWatcher
-from smartgw.state.desired import StateDifference, Stored
+from smartgw.state.desired import StateDiff, Stored
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import Record, key_of, kind_of
 from tests.support.api.stores import MemoryStore
@@ -18,13 +18,13 @@ class FollowedStore(MemoryStore):
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
         if isinstance(record, DomainClaim) and record.served:
-            holder = name_holder(self.desired, record.domain)
+            holder = name_holder(self.state, record.domain)
             if holder not in (None, record.app_id):
                 raise NameTaken(record.domain, holder)
         stored = await super().write(record, expect)
         if isinstance(record, DomainClaim | DomainProber):
             key = key_of(record)
-            difference = StateDifference({kind_of(key): frozenset((key,))})
+            difference = StateDiff({kind_of(key): frozenset((key,))})
             for watcher in self.watchers:
-                watcher.follow(self.desired, difference)
+                watcher.apply(self.state, difference)
         return stored

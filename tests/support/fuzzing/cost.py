@@ -17,11 +17,11 @@ from typing import Any
 from smartgw.app import load_kinds
 from smartgw.base.jwks import KeySet
 from smartgw.features.apps.records import register
-from smartgw.proxy.auth.jwt import Issuer, Role, bearer, judge
-from smartgw.proxy.sticky import Callers, without_ours
+from smartgw.proxy.auth.jwt import Issuer, Role, extract_bearer_token, verify_token
+from smartgw.proxy.sticky import StickySessions, strip_gateway_cookies
 from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode
 from smartgw.transport.headers import request_names
 from smartgw_dns.respond import Responder
@@ -39,7 +39,7 @@ from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.costly_inputs import APP, OWN, Input, request
 from tests.support.fuzzing.dns import made_responder
 from tests.support.gateway import Cluster, Config, Gateway, identity_of
-from tests.support.raw_http import BadAnswer, Downstream
+from tests.support.raw_http import InvalidResponse, Downstream
 from tests.support.upstreams import Connection
 
 load_kinds()
@@ -125,7 +125,7 @@ class Site:
                 for client in clients:
                     client.send(request(APP))
                 for client in clients:
-                    assert client.answer().status == 200
+                    assert client.read_response().status == 200
             found.append((self.used() - before) / 8 / CONNECTIONS)
         for client in clients:
             client.close()
@@ -167,11 +167,11 @@ class Asked(Meter):
         self._client = None
         try:
             client.send(data)
-            answer = client.answer(data.partition(b" ")[0].decode("latin-1"))
-        except (BadAnswer, OSError):
+            answer = client.read_response(data.partition(b" ")[0].decode("latin-1"))
+        except (InvalidResponse, OSError):
             client.close()
             return
-        if answer.status == 101 or answer.one("connection") == "close":
+        if answer.status == 101 or answer.header("connection") == "close":
             client.close()
         else:
             self._client = client
@@ -230,7 +230,7 @@ def signed_messages(*apps: str) -> Called:
         pool.enroll(enrolled, 0.0, _SAID_MS / 1_000)
         try:
             signed = messages.decode(SUBJECT, payload, cluster="c1")
-        except messages.BusMessageRefused:
+        except messages.HostMessageRefused:
             return
         pool.receive(signed, 0.0, _SAID_MS)
 
@@ -255,9 +255,9 @@ def records(key: str) -> Called:
     """Return a meter for values stored under a key."""
 
     def work(value: bytes) -> None:
-        draft = Draft(Desired())
-        draft.take(KeyValueEntry(key, value, 1, 1.0))
-        draft.done(1, "bucket")
+        draft = Draft(ConfigState())
+        draft.apply_entry(KeyValueEntry(key, value, 1, 1.0))
+        draft.build(1, "bucket")
 
     return Called(work)
 
@@ -267,7 +267,7 @@ def tokens(keys: KeySet) -> Called:
     issuers = {"i": Issuer("i", "a", frozenset((Role.SERVICE,)), keys)}
 
     def work(value: bytes) -> None:
-        judge(bearer([value.decode("latin-1")]), issuers, now=time.time(), skew=30)
+        verify_token(extract_bearer_token([value.decode("latin-1")]), issuers, now=time.time(), skew=30)
 
     return Called(work)
 
@@ -276,7 +276,7 @@ def kept_callers() -> Called:
     """Return a meter for requests to an app with sticky sessions on its own `sid` cookie."""
     sticky = Sticky(StickyBy.COOKIE, b"sid")
     route = VirtualHost("shop", (), policy=AppPolicy(sticky=sticky))
-    names, callers = request_names(()), Callers()
+    names, callers = request_names(()), StickySessions()
 
     def work(data: bytes) -> None:
         try:
@@ -284,8 +284,8 @@ def kept_callers() -> Called:
         except MessageRefused:
             return
         callers.host(route, asked, "192.0.2.7")
-        callers.fields(route, asked, (HOST_ID, None), 200, [], b"http")
-        without_ours(asked)
+        callers.response_headers(route, asked, (HOST_ID, None), 200, [], b"http")
+        strip_gateway_cookies(asked)
 
     return Called(work)
 
@@ -312,7 +312,7 @@ class Finding:
 
 def look(meter: Meter, one: Input, plain: float, times: int = 3) -> Finding:
     """Measure an input, repeating if it seems too costly, since the machine may be busy."""
-    whole, half = one.make(one.most), one.make(one.most // 2)
+    whole, half = one.make(one.max_bytes), one.make(one.max_bytes // 2)
     found = Finding(one.name, meter.cost(whole, 1), 0.0)
     if found.whole <= NOTHING * plain:
         return found
@@ -330,7 +330,7 @@ def look_at_all(meter: Meter, inputs: Iterable[Input], plain: float) -> Iterator
     try:
         for number, one in enumerate(inputs):
             if not number:
-                meter.cost(one.make(one.most), 3)  # Warm up, to exclude one-time work.
+                meter.cost(one.make(one.max_bytes), 3)  # Warm up, to exclude one-time work.
             yield look(meter, one, plain)
     finally:
         meter.close()

@@ -79,7 +79,7 @@ class Input:
 
     name: str
     make: Callable[[int], bytes]
-    most: int
+    max_bytes: int
 
 
 def filled(unit: bytes, size: int) -> bytes:

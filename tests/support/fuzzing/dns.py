@@ -76,7 +76,7 @@ def catalog() -> Catalog:
     )
     made = (generate(7, number) for number in range(ZONES))
     return Catalog.of(
-        [corners, *inside, *(master.read(zone.text, most_records=500) for zone in made)]
+        [corners, *inside, *(master.read(zone.text, max_records=500) for zone in made)]
     )
 
 

@@ -18,13 +18,13 @@ from ipaddress import ip_network
 
 import httptools
 
-from smartgw.base.errors import REFUSED_MESSAGE
+from smartgw.base.errors import PARSE_ERROR_REASONS
 from smartgw.routing import cors
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.wellknown import is_reserved
 from smartgw.transport import client_address, headers
 from smartgw_hosts.http.heads import Bounds, parse_request, parse_response
-from smartgw_hosts.http.syntax import name_as_read, repair_headers
+from smartgw_hosts.http.syntax import normalize_header_name, repair_headers
 from tests.support.fuzzing.http1_inputs import Inputs
 from tests.support.fuzzing.http1_readers import Field, Reading, Verdict, by_h11, by_llhttp, ours
 
@@ -168,7 +168,7 @@ def differences(case: Case) -> tuple[list[Difference], Reading]:
 
     mine = ours(case.data, case.bounds, case.method)
     if mine.verdict is Verdict.REFUSED:
-        if case.method is None and mine.status not in REFUSED_MESSAGE:
+        if case.method is None and mine.status not in PARSE_ERROR_REASONS:
             differ("status", "", mine, Reading())
         return found, mine
     if not mine.start:
@@ -260,7 +260,7 @@ _NOT_NOMINATED = frozenset((b"content-length", b"close", b"keep-alive", b"te", b
 def _comparable(reading: Reading, fields: Sequence[Field]) -> list[Field]:
     """Return the headers that our parser keeps, without framing and hop-by-hop headers."""
     options = {
-        name_as_read(option.strip(b" \t"))
+        normalize_header_name(option.strip(b" \t"))
         for name, value in fields
         if name == b"connection"
         for option in value.lower().split(b",")
@@ -271,8 +271,8 @@ def _comparable(reading: Reading, fields: Sequence[Field]) -> list[Field]:
         (name, value)
         for name, value in fields
         if name not in _LEFT_OUT
-        and (name in _FRAMING or name_as_read(name) not in _FRAMING)
-        and name_as_read(name) not in options
+        and (name in _FRAMING or normalize_header_name(name) not in _FRAMING)
+        and normalize_header_name(name) not in options
         and not (no_length and name == b"content-length")
     ]
 
@@ -303,7 +303,7 @@ class Forwarded:
             for place in answer.marked:
                 line = headers.without_wide_domain(answer.lines[place], (b"a.example",))
                 assert line.lower().startswith(_MARKED)
-            cors.complete(_SHARING, b"https://a.example", answer.lines, answer.marked)
+            cors.apply_policy(_SHARING, b"https://a.example", answer.lines, answer.marked)
             names = [line.partition(b":")[0].lower() for line in answer.lines]
             assert names.count(b"access-control-allow-origin") == 1
             return []
@@ -311,7 +311,7 @@ class Forwarded:
         assert all(request.lines[place][:11].lower() == b"user-agent:" for place in request.marked)
         is_reserved(request.target)
         authority = request.authority
-        told = self._forwarding.told("192.0.2.1", b"http", authority, request.noted)
+        told = self._forwarding.reported_client("192.0.2.1", b"http", authority, request.captured)
         for client in (("192.0.2.1", b"http", authority), told):
             lines = self._forwarding.lines(*client)
             upgrade = headers.upgrade_to_try(request, frozenset((b"websocket",)))

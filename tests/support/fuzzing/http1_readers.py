@@ -20,7 +20,7 @@ from smartgw_hosts.http.heads import (
     PASS,
     UNTIL_CLOSE,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     check_partial,
     parse_request,
@@ -28,7 +28,7 @@ from smartgw_hosts.http.heads import (
 )
 
 Field = tuple[bytes, bytes]
-_NAMES = FieldNames(lambda _: PASS)
+_NAMES = HeaderClassifier(lambda _: PASS)
 _H11_LIMIT = 1 << 20
 # llhttp has a fixed list of methods, although the grammar allows any token (RFC 9110 9.1). It
 # treats CONNECT and a few others as the start of another protocol.

@@ -90,7 +90,7 @@ def main(argv: Sequence[str]) -> int:
         while total < args.cases and not faults:
             some, faults = run(gateway, args.cases - total, args.seed)
             total += some
-        alive = gateway.ask(host.hostname).status == 200
+        alive = gateway.request(host.hostname).status == 200
     finally:
         cluster.stop()
         nats.stop()

@@ -195,7 +195,7 @@ def fuzz(found: Sequence[Way], seconds: float, seed: int) -> None:
     ends = time.monotonic() + seconds
     for way in found:
         for one in way.inputs:
-            way.take(one.make(one.most), one.name)
+            way.take(one.make(one.max_bytes), one.name)
     mutation = Mutation(seed)
     while time.monotonic() < ends:
         for way in found:

@@ -8,14 +8,14 @@ from tests.support.hosts.bus_messages import identity_of
 ADDRESS = "http://10.0.0.5:9000"
 
 
-def make(url: str, heartbeat: float = 5.0, boot_file: Path | None = None) -> HostAgent:
+def make_agent(url: str, heartbeat: float = 5.0, boot_file: Path | None = None) -> HostAgent:
     return HostAgent(
         cluster="c1",
         host_id="h1",
         identity=identity_of("h1"),
         address=ADDRESS,
         apps=["shop", "blog", "shop"],
-        bus_servers=[url],
+        nats_servers=[url],
         weight=7,
         region="eu",
         version="1.2",

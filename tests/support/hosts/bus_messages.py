@@ -15,7 +15,7 @@ from smartgw_hosts.protocol.messages import (
 )
 
 CLUSTER = "c1"
-WALL = 1_800_000_000.0
+WALL_CLOCK_START = 1_800_000_000.0
 """The Unix time at which a test's monotonic clock reads 0."""
 
 
@@ -24,11 +24,11 @@ def identity_of(name: str) -> Identity:
     return Identity.from_seed(hashlib.sha256(name.encode()).digest())
 
 
-def members_of(message: Message) -> dict[str, object]:
+def message_fields(message: Message) -> dict[str, object]:
     """Return a message's JSON object, so that a test can corrupt it before `sign_raw`."""
     _, payload = encode(message, CLUSTER, identity_of("any"))
-    members: dict[str, object] = json.loads(payload.partition(b"\n")[2])
-    return members
+    json_fields: dict[str, object] = json.loads(payload.partition(b"\n")[2])
+    return json_fields
 
 
 def sign_raw(
@@ -42,7 +42,7 @@ def sign_raw(
 
 
 @dataclass(slots=True)
-class Speaker:
+class SimulatedHost:
     """A simulated host that numbers and signs its messages. `now` is monotonic time."""
 
     host_id: str = "h1"
@@ -50,14 +50,14 @@ class Speaker:
     address: str = "http://10.0.0.1:8001"
     boot: int = 100
     sequence: int = 0
-    key_of: str = ""
+    signer: str = ""
     """The host whose key signs the messages. Defaults to this host."""
     ready: bool = True
 
     @property
     def identity(self) -> Identity:
         """The signing key."""
-        return identity_of(self.key_of or self.host_id)
+        return identity_of(self.signer or self.host_id)
 
     def describe(self) -> Description:
         """Return the host's current description."""
@@ -79,7 +79,7 @@ class Speaker:
             host_id=self.host_id,
             boot=self.boot,
             sequence=self.sequence,
-            time_ms=int((WALL + now) * 1000),
+            time_ms=int((WALL_CLOCK_START + now) * 1000),
             description=None if kind is MessageKind.LEAVE else self.describe(),
         )
 
@@ -94,7 +94,7 @@ def signed(message: Message, identity: Identity) -> SignedMessage:
     return decode(subject, payload, cluster=CLUSTER)
 
 
-def altered(message: Message, **changes: object) -> Message:
+def with_description(message: Message, **changes: object) -> Message:
     """Return a copy of `message` with some description fields replaced."""
     assert message.description is not None
     return replace(message, description=replace(message.description, **changes))  # type: ignore[arg-type]

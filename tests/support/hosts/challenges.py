@@ -15,7 +15,7 @@ def responder() -> ChallengeResponder:
     return ChallengeResponder(IDENTITY, "h1", "c1", lambda: (ADDRESS,))
 
 
-def ask(address: str = ADDRESS) -> Challenge:
+def new_challenge(address: str = ADDRESS) -> Challenge:
     """Create a new challenge for the test host."""
     return Challenge(
         nonce=os.urandom(32),
@@ -28,9 +28,9 @@ def ask(address: str = ADDRESS) -> Challenge:
     )
 
 
-def body_of(asked: Challenge) -> bytes:
+def challenge_body(asked: Challenge) -> bytes:
     return challenge.request(asked).partition(b"\r\n\r\n")[2]
 
 
-def proves(asked: Challenge, status: int, body: bytes) -> bool:
-    return challenge.judge(asked, status, body).reason is Proof.OK
+def is_valid_proof(asked: Challenge, status: int, body: bytes) -> bool:
+    return challenge.verify_response(asked, status, body).reason is Proof.OK

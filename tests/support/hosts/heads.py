@@ -5,10 +5,10 @@ from __future__ import annotations
 from smartgw_hosts.http.heads import (
     DROP,
     MARK,
-    NOTED,
+    CAPTURED,
     PASS,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -16,22 +16,22 @@ from smartgw_hosts.http.heads import (
     parse_response,
 )
 
-LINE = b"GET / HTTP/1.1"
+REQUEST_LINE = b"GET / HTTP/1.1"
 HOST = b"Host: a.example"
 TCHAR = b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
-def kind(name: bytes) -> int:
+def header_kind(name: bytes) -> int:
     """Classify header names, with one example each of read, marked and dropped."""
-    return {b"x-read": NOTED, b"x-mark": MARK, b"x-drop": DROP}.get(name, PASS)
+    return {b"x-read": CAPTURED, b"x-mark": MARK, b"x-drop": DROP}.get(name, PASS)
 
 
 def parse(*lines: bytes, bounds: Bounds | None = None) -> RequestHead:
     """Parse a request head. The first line is the request line."""
-    return parse_request(b"\r\n".join(lines), FieldNames(kind), bounds or Bounds())
+    return parse_request(b"\r\n".join(lines), HeaderClassifier(header_kind), bounds or Bounds())
 
 
-def refused(*lines: bytes, bounds: Bounds | None = None) -> int:
+def rejection_status(*lines: bytes, bounds: Bounds | None = None) -> int:
     """Return the status with which a request head is rejected, or 0 if it is accepted."""
     try:
         parse(*lines, bounds=bounds)
@@ -40,15 +40,15 @@ def refused(*lines: bytes, bounds: Bounds | None = None) -> int:
     return 0
 
 
-def answer(*lines: bytes, method: bytes = b"GET") -> ResponseHead:
+def parse_response_lines(*lines: bytes, method: bytes = b"GET") -> ResponseHead:
     """Parse a response head. The first line is the status line."""
-    return parse_response(b"\r\n".join(lines), FieldNames(kind), Bounds(), method)
+    return parse_response(b"\r\n".join(lines), HeaderClassifier(header_kind), Bounds(), method)
 
 
-def answer_refused(*lines: bytes, method: bytes = b"GET") -> bool:
+def is_response_rejected(*lines: bytes, method: bytes = b"GET") -> bool:
     """Return whether a response head is rejected."""
     try:
-        answer(*lines, method=method)
+        parse_response_lines(*lines, method=method)
     except MessageRefused:
         return True
     return False

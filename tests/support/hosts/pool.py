@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.messages import MessageFault, MessageKind, SignedMessage
+from smartgw_hosts.protocol.messages import RejectionReason, MessageKind, SignedMessage
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import (
     Action,
@@ -15,7 +15,7 @@ from smartgw_hosts.registry.records import (
     Update,
     Verify,
 )
-from tests.support.hosts.bus_messages import CLUSTER, WALL, Speaker, identity_of
+from tests.support.hosts.bus_messages import CLUSTER, WALL_CLOCK_START, SimulatedHost, identity_of
 
 OK = Verdict(Proof.OK)
 BAD = Verdict(Proof.BAD_SIGNATURE, "not signed by key 0")
@@ -30,18 +30,18 @@ HEALTHY, UNHEALTHY, PROVISIONAL = (
 def enrollment(
     host_id: str = "h1",
     apps: tuple[str, ...] = ("shop",),
-    key_of: str = "",
+    signer: str = "",
     cluster: str = CLUSTER,
     expires: float | None = None,
 ) -> Enrollment:
-    return Enrollment(host_id, identity_of(key_of or host_id).public_key, cluster, apps, expires)
+    return Enrollment(host_id, identity_of(signer or host_id).public_key, cluster, apps, expires)
 
 
-class Playbook:
+class PoolDriver:
     """Drives a pool the way its listener does. The wall clock follows the monotonic clock."""
 
     def __init__(
-        self, *enrollments: Enrollment, settings: PoolSettings | None = None, wall: float = WALL
+        self, *enrollments: Enrollment, settings: PoolSettings | None = None, wall: float = WALL_CLOCK_START
     ) -> None:
         self.pool = Pool(CLUSTER, settings)
         self.wall = wall
@@ -50,7 +50,7 @@ class Playbook:
     def receive(self, message: SignedMessage, now: float = 0.0) -> list[Action]:
         return self.pool.receive(message, now, round((self.wall + now) * 1000))
 
-    def say(self, host: Speaker, kind: MessageKind, now: float = 0.0) -> list[Action]:
+    def publish(self, host: SimulatedHost, kind: MessageKind, now: float = 0.0) -> list[Action]:
         return self.receive(host.signed(kind, now), now)
 
     def enroll(self, *enrollments: Enrollment, now: float = 0.0) -> list[Action]:
@@ -59,19 +59,19 @@ class Playbook:
     def tick(self, now: float) -> list[Action]:
         return self.pool.tick(now, self.wall + now)
 
-    def routed(self, host: Speaker, now: float = 0.0) -> HostRecord:
+    def add_healthy_host(self, host: SimulatedHost, now: float = 0.0) -> HostRecord:
         """Announce `host` and verify its key."""
-        self.pool.verdict(verify(self.say(host, ANNOUNCE, now)).ticket, OK, now)
-        record = self.at(host)
+        self.pool.verdict(only_verify_action(self.publish(host, ANNOUNCE, now)).ticket, OK, now)
+        record = self.record_for(host)
         assert record.state is HEALTHY
         return record
 
-    def at(self, host: Speaker) -> HostRecord:
+    def record_for(self, host: SimulatedHost) -> HostRecord:
         record = self.pool.record(host.host_id)
         assert record is not None
         return record
 
-    def refused(self, message: SignedMessage, reason: MessageFault, now: float = 0.0) -> None:
+    def assert_rejected(self, message: SignedMessage, reason: RejectionReason, now: float = 0.0) -> None:
         """Assert that the message is counted under `reason` and changes nothing."""
         records, count = self.pool.records(), self.pool.counters[reason]
         (ignored,) = self.receive(message, now)
@@ -81,11 +81,11 @@ class Playbook:
         assert self.pool.records() == records
 
 
-def verify(actions: Iterable[Action]) -> Verify:
-    (found,) = [action for action in actions if isinstance(action, Verify)]
-    return found
+def only_verify_action(actions: Iterable[Action]) -> Verify:
+    (matching_action,) = [action for action in actions if isinstance(action, Verify)]
+    return matching_action
 
 
-def updated(actions: Iterable[Action]) -> HostRecord:
-    (found,) = [action.record for action in actions if isinstance(action, Update)]
-    return found
+def only_updated_record(actions: Iterable[Action]) -> HostRecord:
+    (matching_action,) = [action.record for action in actions if isinstance(action, Update)]
+    return matching_action

@@ -26,9 +26,9 @@ from smartgw_hosts.registry.records import (
     Update,
     Verify,
 )
-from tests.support.hosts.bus_messages import CLUSTER, WALL, Speaker, identity_of, signed
+from tests.support.hosts.bus_messages import CLUSTER, WALL_CLOCK_START, SimulatedHost, identity_of, signed
 
-TERM = 15.0
+LEASE_SECONDS = 15.0
 SETTINGS = PoolSettings(max_provisional=2, unhealthy_ttl=60.0)
 IDS = ("h1", "h2", "x1", "x2", "x3")
 KEYS = ("h1", "h2", "x1", "x2", "x3", "thief")
@@ -46,19 +46,19 @@ enrollments = st.builds(
     st.sampled_from(["", "", "", "thief"]),
     st.sampled_from([CLUSTER, CLUSTER, CLUSTER, "c2"]),
     st.sampled_from([("shop",), ("shop", "blog-*"), ("*",)]),
-    st.sampled_from([None, None, WALL + 40, WALL + 200]),
+    st.sampled_from([None, None, WALL_CLOCK_START + 40, WALL_CLOCK_START + 200]),
 )
 proofs = st.sampled_from([Proof.OK, Proof.OK, Proof.OK, Proof.BAD_SIGNATURE, Proof.TIMEOUT])
 seconds = st.sampled_from([0.1, 1.0, 1.0, 5.0, 5.0, 14.9, 30.0, 61.0])
-Told = Callable[[Pool], list[Action]]
+PoolEvent = Callable[[Pool], list[Action]]
 
 
 @dataclass(frozen=True)
-class Asked:
+class IssuedChallenge:
     """A Verify action, and how often its host had lost its health when it was issued."""
 
     verify: Verify
-    spell: int
+    health_epoch: int
 
 
 class PoolMachine(RuleBasedStateMachine):
@@ -66,53 +66,53 @@ class PoolMachine(RuleBasedStateMachine):
         super().__init__()
         self.pool = Pool(CLUSTER, SETTINGS)
         self.now = 0.0
-        self.ticked = 0.0
-        self.told: list[tuple[Told, list[Action]]] = []
-        self.speakers = {host_id: Speaker(host_id, apps=APPS) for host_id in IDS}
+        self.last_tick = 0.0
+        self.told: list[tuple[PoolEvent, list[Action]]] = []
+        self.simulated_hosts = {host_id: SimulatedHost(host_id, apps=APPS) for host_id in IDS}
         self.captured: list[SignedMessage] = []
         self.list: dict[str, Enrollment] = {}
-        self.asked: dict[int, Asked] = {}
+        self.issued: dict[int, IssuedChallenge] = {}
         self.answered: set[int] = set()
         # Per host: the last accepted message, its time, and the proof since it was last unhealthy.
         self.last: dict[str, tuple[bytes, int, int]] = {}
-        self.heard: dict[str, float] = {}
+        self.last_heard_at: dict[str, float] = {}
         self.ready: dict[str, bool] = {}
         self.proven: dict[str, tuple[str, bytes]] = {}
-        self.spells = dict.fromkeys(IDS, 0)
-        self.away_since: float | None = None
+        self.health_epochs = dict.fromkeys(IDS, 0)
+        self.disconnected_since: float | None = None
         self.held_until = 0.0
 
     # Events sent to the pool, and how the model handles the resulting actions.
 
-    def tell(self, told: Told) -> list[Action]:
+    def apply_event(self, event: PoolEvent) -> list[Action]:
         before = {record.host_id: record for record in self.pool.records()}
-        actions = told(self.pool)
-        self.told.append((told, actions))
+        actions = event(self.pool)
+        self.told.append((event, actions))
         after = {record.host_id: record for record in self.pool.records()}
         for host_id in IDS:
-            self.note(host_id, before.get(host_id), after.get(host_id))
+            self.track_transition(host_id, before.get(host_id), after.get(host_id))
         self.check_actions(actions, before, after)
         for action in actions:
             if isinstance(action, Verify):
-                assert action.ticket not in self.asked
-                self.asked[action.ticket] = Asked(action, self.spells[action.host_id])
+                assert action.ticket not in self.issued
+                self.issued[action.ticket] = IssuedChallenge(action, self.health_epochs[action.host_id])
         return actions
 
-    def hear(self, message: SignedMessage, now: float, wall_ms: int) -> list[Action]:
+    def deliver(self, message: SignedMessage, now: float, wall_ms: int) -> list[Action]:
         """Deliver a message with a precomputed signature check. A replay checks it on receipt."""
         before = self.pool.dump()
         key = self.pool.signer(message.claims, now, wall_ms)
         assert self.pool.dump() == before
-        tried = message if key is None else message.try_key(key)
-        ours = self.pool
-        return self.tell(
-            lambda pool: pool.receive(tried if pool is ours else message, now, wall_ms)
+        checked_message = message if key is None else message.try_key(key)
+        original_pool = self.pool
+        return self.apply_event(
+            lambda pool: pool.receive(checked_message if pool is original_pool else message, now, wall_ms)
         )
 
-    def note(self, host_id: str, before: HostRecord | None, after: HostRecord | None) -> None:
+    def track_transition(self, host_id: str, before: HostRecord | None, after: HostRecord | None) -> None:
         if after is None:
             self.last.pop(host_id, None)
-            self.heard.pop(host_id, None)
+            self.last_heard_at.pop(host_id, None)
         if after is None or after.state is not HostState.HEALTHY:
             self.proven.pop(host_id, None)
         if before is None:
@@ -123,7 +123,7 @@ class PoolMachine(RuleBasedStateMachine):
             and not after.reason.startswith("verification")
         )
         if lost or (after is not None and (after.boot, after.key) != (before.boot, before.key)):
-            self.spells[host_id] += 1
+            self.health_epochs[host_id] += 1
 
     def check_actions(
         self,
@@ -140,7 +140,7 @@ class PoolMachine(RuleBasedStateMachine):
                 del view[action.host_id]
             elif isinstance(action, Verify):
                 # An expired enrollment takes effect on the next tick, well within 2 s.
-                record, entry = after[action.host_id], self.in_force(action.host_id, self.ticked)
+                record, entry = after[action.host_id], self.active_enrollment(action.host_id, self.last_tick)
                 assert entry is not None, "1.4: an unenrolled host is never dialed"
                 assert action.key == entry.key == record.key
                 assert action.address in (record.address, record.pending_address)
@@ -148,93 +148,93 @@ class PoolMachine(RuleBasedStateMachine):
                     assert action.address == record.pending_address, (
                         "N04: the new address is challenged"
                     )
-        without = partial(replace, verified_at=None)
-        assert {k: without(v) for k, v in view.items()} == {k: without(v) for k, v in after.items()}
+        without_verified_at = partial(replace, verified_at=None)
+        assert {k: without_verified_at(v) for k, v in view.items()} == {k: without_verified_at(v) for k, v in after.items()}
 
-    def in_force(self, host_id: str, at: float) -> Enrollment | None:
+    def active_enrollment(self, host_id: str, at: float) -> Enrollment | None:
         entry = self.list.get(host_id)
         if entry is None or entry.cluster != CLUSTER:
             return None
-        return None if entry.expires is not None and entry.expires <= WALL + at else entry
+        return None if entry.expires is not None and entry.expires <= WALL_CLOCK_START + at else entry
 
-    def publish(self, message: SignedMessage, late: float = 0.0) -> None:
+    def publish(self, message: SignedMessage, delay: float = 0.0) -> None:
         """Deliver a correctly signed message and compare the result with the model."""
         claims, now = message.claims, self.now
-        host_id, described = claims.host_id, claims.description
+        host_id, description = claims.host_id, claims.description
         before = self.pool.record(host_id)
-        wall_ms = round((WALL + now - late) * 1000)
-        actions = self.hear(message, now, wall_ms)
+        wall_ms = round((WALL_CLOCK_START + now - delay) * 1000)
+        actions = self.deliver(message, now, wall_ms)
         if any(isinstance(action, Ignored) for action in actions):
             assert len(actions) == 1
             assert self.pool.record(host_id) == before
             return
         last = self.last.get(host_id)
         record = self.pool.record(host_id)
-        if described is not None:
+        if description is not None:
             assert record is not None
-            key = described.key.value
-            assert described.key == record.key
+            key = description.key.value
+            assert description.key == record.key
             if last is not None and last[0] == key:
                 assert (claims.boot, claims.sequence) > last[1:], "1.2: replayed"
-            entry = self.in_force(host_id, self.now)
-            assert entry is None or entry.key == described.key, "1.4: the enrolled key"
-            self.ready[host_id] = described.ready
+            entry = self.active_enrollment(host_id, self.now)
+            assert entry is None or entry.key == description.key, "1.4: the enrolled key"
+            self.ready[host_id] = description.ready
         elif before is not None:
             assert record is None or (record.state, record.reason) == (HostState.UNHEALTHY, "left")
             key = before.key.value if record is None else record.key.value
         if record is not None:
             self.last[host_id] = (key, claims.boot, claims.sequence)
-            self.heard[host_id] = now
+            self.last_heard_at[host_id] = now
 
     # Rules.
 
     @initialize()
-    def enroll_the_first(self) -> None:
+    def enroll_initial_hosts(self) -> None:
         self.enroll(
             [Enrollment(h, identity_of(h).public_key, CLUSTER, ("*",)) for h in ("h1", "h2")]
         )
 
     @rule(host_id=hosts, kind=kinds)
-    def speak(self, host_id: str, kind: MessageKind) -> None:
-        message = self.speakers[host_id].signed(kind, self.now)
+    def send_message(self, host_id: str, kind: MessageKind) -> None:
+        message = self.simulated_hosts[host_id].signed(kind, self.now)
         self.captured.append(message)
         self.publish(message)
 
     @rule(later=st.sampled_from([1.0, 5.0]))
-    def go_on(self, later: float) -> None:
+    def run_normally(self, elapsed: float) -> None:
         """Simulate normal operation, which is the most common case."""
-        self.wait(later)
+        self.wait(elapsed)
         for host_id in IDS:
-            self.beat_and_prove(host_id)
+            self.heartbeat_and_verify(host_id)
 
     @rule(host_id=hosts)
-    def beat_and_prove(self, host_id: str) -> None:
-        message = self.speakers[host_id].signed(MessageKind.HEARTBEAT, self.now)
+    def heartbeat_and_verify(self, host_id: str) -> None:
+        message = self.simulated_hosts[host_id].signed(MessageKind.HEARTBEAT, self.now)
         self.captured.append(message)
         self.publish(message)
-        for ticket, asked in list(self.asked.items()):
-            if asked.verify.host_id == host_id and ticket not in self.answered:
-                self.judge(ticket, Proof.OK)
+        for ticket, issued in list(self.issued.items()):
+            if issued.verify.host_id == host_id and ticket not in self.answered:
+                self.apply_verdict(ticket, Proof.OK)
 
     @rule(host_id=hosts, address=st.sampled_from(ADDRESSES))
     def move(self, host_id: str, address: str) -> None:
-        self.speakers[host_id].address = address
-        self.speak(host_id, MessageKind.HEARTBEAT)
+        self.simulated_hosts[host_id].address = address
+        self.send_message(host_id, MessageKind.HEARTBEAT)
 
     @rule(host_id=hosts)
     def restart(self, host_id: str) -> None:
-        speaker = self.speakers[host_id]
-        speaker.boot = speaker.boot + 1
-        speaker.sequence = 0
+        simulated_host = self.simulated_hosts[host_id]
+        simulated_host.boot = simulated_host.boot + 1
+        simulated_host.sequence = 0
 
     @rule(host_id=hosts, ready=st.booleans())
-    def lose_the_app(self, host_id: str, ready: bool) -> None:
-        self.speakers[host_id].ready = ready
-        self.speak(host_id, MessageKind.HEARTBEAT)
+    def set_app_readiness(self, host_id: str, ready: bool) -> None:
+        self.simulated_hosts[host_id].ready = ready
+        self.send_message(host_id, MessageKind.HEARTBEAT)
 
     @rule(host_id=hosts, key=st.sampled_from(["", "", "thief"]))
     def rekey(self, host_id: str, key: str) -> None:
-        self.speakers[host_id].key_of = key
+        self.simulated_hosts[host_id].signer = key
 
     @precondition(lambda self: self.captured)
     @rule(data=st.data())
@@ -244,50 +244,50 @@ class PoolMachine(RuleBasedStateMachine):
     @rule(host_id=hosts, kind=kinds, key=keys, boots=st.integers(-1, 1))
     def forge(self, host_id: str, kind: MessageKind, key: str, boots: int) -> None:
         """1.2: A forged leave must not remove a host, nor a forged heartbeat keep one alive."""
-        speaker = self.speakers[host_id]
-        if identity_of(key) is speaker.identity or key == (speaker.key_of or host_id):
+        simulated_host = self.simulated_hosts[host_id]
+        if identity_of(key) is simulated_host.identity or key == (simulated_host.signer or host_id):
             return
-        message = replace(speaker, boot=speaker.boot + boots, sequence=500).message(kind, self.now)
+        message = replace(simulated_host, boot=simulated_host.boot + boots, sequence=500).message(kind, self.now)
         record = self.pool.record(host_id)
-        entry = self.in_force(host_id, self.now)
+        entry = self.active_enrollment(host_id, self.now)
         bound = entry.key if entry is not None else record.key if record is not None else None
         if message.description is None and bound == identity_of(key).public_key:
             return  # Not a forgery, because this key is the one bound to the host.
         forged = signed(message, identity_of(key))
-        now, wall_ms = self.now, round((WALL + self.now) * 1000)
-        actions = self.hear(forged, now, wall_ms)
+        now, wall_ms = self.now, round((WALL_CLOCK_START + self.now) * 1000)
+        actions = self.deliver(forged, now, wall_ms)
         assert not actions or isinstance(actions[0], Ignored)
         assert self.pool.record(host_id) == record
 
     @rule(host_id=hosts, kind=kinds, late=st.sampled_from([-600.0, -31.0, 31.0, 600.0]))
-    def speak_at_another_time(self, host_id: str, kind: MessageKind, late: float) -> None:
+    def send_with_clock_skew(self, host_id: str, kind: MessageKind, delay: float) -> None:
         """N07: A message outside the clock skew window is rejected."""
-        message = self.speakers[host_id].signed(kind, self.now + late)
+        message = self.simulated_hosts[host_id].signed(kind, self.now + delay)
         record = self.pool.record(host_id)
-        now, wall_ms = self.now, round((WALL + self.now) * 1000)
-        actions = self.hear(message, now, wall_ms)
+        now, wall_ms = self.now, round((WALL_CLOCK_START + self.now) * 1000)
+        actions = self.deliver(message, now, wall_ms)
         assert [type(action) for action in actions] == [Ignored]
         assert self.pool.record(host_id) == record
 
-    @precondition(lambda self: self.asked)
+    @precondition(lambda self: self.issued)
     @rule(data=st.data(), proof=proofs)
     def give_verdict(self, data: st.DataObject, proof: Proof) -> None:
         """Deliver a verdict for any past challenge, including duplicate, late and stale ones."""
-        self.judge(data.draw(st.sampled_from(sorted(self.asked))), proof)
+        self.apply_verdict(data.draw(st.sampled_from(sorted(self.issued))), proof)
 
     @rule(data=st.data(), proof=proofs)
-    def give_wanted_verdict(self, data: st.DataObject, proof: Proof) -> None:
-        if wanted := [ticket for ticket in self.asked if self.pool.wants(ticket)]:
-            self.judge(data.draw(st.sampled_from(wanted)), proof)
+    def give_pending_verdict(self, data: st.DataObject, proof: Proof) -> None:
+        if pending := [ticket for ticket in self.issued if self.pool.is_ticket_valid(ticket)]:
+            self.apply_verdict(data.draw(st.sampled_from(pending)), proof)
 
-    def judge(self, ticket: int, proof: Proof) -> None:
-        asked, now = self.asked[ticket], self.now
-        host_id, address = asked.verify.host_id, asked.verify.address
+    def apply_verdict(self, ticket: int, proof: Proof) -> None:
+        issued, now = self.issued[ticket], self.now
+        host_id, address = issued.verify.host_id, issued.verify.address
         before = self.pool.record(host_id)
         counts = (
             before is not None
             and ticket not in self.answered
-            and asked.spell == self.spells[host_id]
+            and issued.health_epoch == self.health_epochs[host_id]
             and address in (before.address, before.pending_address)
         )
         # Once a new address is announced, challenges in flight to the old address are ignored.
@@ -295,27 +295,27 @@ class PoolMachine(RuleBasedStateMachine):
             before is not None
             and before.pending_address is not None
             and address == before.address
-            and not self.pool.wants(ticket)
+            and not self.pool.is_ticket_valid(ticket)
         )
         self.answered.add(ticket)
-        wanted = {t for t in self.asked if self.pool.wants(t)} - {ticket}
-        actions = self.tell(lambda pool: pool.verdict(ticket, Verdict(proof), now))
+        pending = {t for t in self.issued if self.pool.is_ticket_valid(t)} - {ticket}
+        actions = self.apply_event(lambda pool: pool.verdict(ticket, Verdict(proof), now))
         after = self.pool.record(host_id)
         if before is None or after is None or held or not counts:
             assert actions == [], "2.2: a stale verdict is ignored"
             assert after == before
         elif proof is Proof.OK:
             if before.state is not HostState.HEALTHY and after.state is HostState.HEALTHY:
-                held = self.away_since is not None or now < self.held_until
-                assert held or now < self.heard[host_id] + TERM, "1.5: and lease fresh"
+                held = self.disconnected_since is not None or now < self.held_until
+                assert held or now < self.last_heard_at[host_id] + LEASE_SECONDS, "1.5: and lease fresh"
             if (after.state, after.address) == (HostState.HEALTHY, address):
-                self.proven[host_id] = (address, asked.verify.key.value)
+                self.proven[host_id] = (address, issued.verify.key.value)
         elif address == before.pending_address:
             changed = replace(after, pending_reason=before.pending_reason)
             assert changed == before, "N04: old url keeps its own state"
         elif before.pending_address is not None:
             assert after.address == before.pending_address, "N04: a move is never dropped"
-            assert all(self.pool.wants(t) for t in wanted)
+            assert all(self.pool.is_ticket_valid(t) for t in pending)
 
     @rule(
         entries=st.lists(enrollments, min_size=2, max_size=5, unique_by=lambda entry: entry.host_id)
@@ -323,76 +323,76 @@ class PoolMachine(RuleBasedStateMachine):
     def enroll(self, entries: list[Enrollment]) -> None:
         self.list = {entry.host_id: entry for entry in entries}
         now = self.now
-        self.tell(lambda pool: pool.enroll(entries, now, WALL + now))
+        self.apply_event(lambda pool: pool.enroll(entries, now, WALL_CLOCK_START + now))
 
     @rule(host_id=hosts)
     def suspect(self, host_id: str) -> None:
         before, now = self.pool.record(host_id), self.now
-        self.tell(lambda pool: pool.suspect(host_id, now))
+        self.apply_event(lambda pool: pool.suspect(host_id, now))
         assert self.pool.record(host_id) == before
 
     @rule(later=seconds)
-    def wait(self, later: float) -> None:
+    def wait(self, elapsed: float) -> None:
         """Advance time in small steps, like the listener's ticks, without any messages."""
-        self.now += later
+        self.now += elapsed
         self.tick()
 
     @rule()
     def tick(self) -> None:
         before, now = {r.host_id: r for r in self.pool.records()}, self.now
-        self.ticked = now
-        self.tell(lambda pool: pool.tick(now, WALL + now))
+        self.last_tick = now
+        self.apply_event(lambda pool: pool.tick(now, WALL_CLOCK_START + now))
         for host_id, record in before.items():
             after = self.pool.record(host_id)
             if record.state is HostState.HEALTHY:
                 assert after is not None
-                assert after == record or self.in_force(host_id, self.now) is None, (
+                assert after == record or self.active_enrollment(host_id, self.now) is None, (
                     "1.7: silence alone"
                 )
-        if self.away_since is not None or now < self.held_until:
+        if self.disconnected_since is not None or now < self.held_until:
             assert len(self.pool.records()) == len(before), "1.7: nothing expires"
         else:
             for record in self.pool.records():
                 if record.state is HostState.PROVISIONAL:
-                    assert self.heard[record.host_id] > now - SETTINGS.provisional_ttl
+                    assert self.last_heard_at[record.host_id] > now - SETTINGS.provisional_ttl
                 assert record.state is HostState.HEALTHY or (
-                    max(self.heard[record.host_id], record.since) > now - SETTINGS.unhealthy_ttl
+                    max(self.last_heard_at[record.host_id], record.since) > now - SETTINGS.unhealthy_ttl
                 )
 
     @rule()
-    def lose_bus(self) -> None:
-        self.away_since = now = self.now
-        self.tell(lambda pool: pool.bus_lost(now))
+    def disconnect_nats(self) -> None:
+        self.disconnected_since = now = self.now
+        self.apply_event(lambda pool: pool.nats_lost(now))
 
     @rule(ago=st.sampled_from([0.0, 0.0, 1.0, 20.0]))
-    def bus_answers(self, ago: float) -> None:
+    def receive_nats_pong(self, ago: float) -> None:
         """1.7: A lease expires only after NATS answers a PING sent after the lease was due."""
-        before, now, asked_at = (
+        before, now, ping_sent_at = (
             {r.host_id: r for r in self.pool.records()},
             self.now,
             self.now - ago,
         )
-        self.tell(lambda pool: pool.bus_answered(asked_at, now))
-        held = self.away_since is not None or asked_at < self.held_until
+        self.apply_event(lambda pool: pool.nats_answered(ping_sent_at, now))
+        held = self.disconnected_since is not None or ping_sent_at < self.held_until
         for host_id, record in before.items():
-            due = self.heard[host_id] + TERM <= asked_at
+            due = self.last_heard_at[host_id] + LEASE_SECONDS <= ping_sent_at
             after = self.pool.record(host_id)
             assert after is not None
             if record.state is HostState.HEALTHY and due and not held:
                 assert (after.state, after.reason) == (HostState.UNHEALTHY, "lease_expired")
             else:
                 assert after == record
-        if self.away_since is not None and asked_at >= self.away_since:
-            self.away_since = None
-            self.held_until = now + TERM
+        if self.disconnected_since is not None and ping_sent_at >= self.disconnected_since:
+            self.disconnected_since = None
+            self.held_until = now + LEASE_SECONDS
 
     @rule()
     def stall(self) -> None:
         """1.7: A 12 s stall does not evict any host."""
         self.now += 12.0
-        self.held_until = self.now + TERM
+        self.held_until = self.now + LEASE_SECONDS
         before, now = self.pool.records(), self.now
-        self.tell(lambda pool: pool.stalled(12.0, now))
+        self.apply_event(lambda pool: pool.stalled(12.0, now))
         assert self.pool.records() == before
 
     # Invariants.
@@ -402,7 +402,7 @@ class PoolMachine(RuleBasedStateMachine):
         """1.4, 1.5, 2.2 and N03: A healthy host is enrolled and verified with its enrolled key."""
         for record in self.pool.records():
             if record.state is HostState.HEALTHY:
-                entry = self.in_force(record.host_id, self.ticked)
+                entry = self.active_enrollment(record.host_id, self.last_tick)
                 assert entry is not None
                 assert entry.key == record.key
                 assert self.proven[record.host_id] == (record.address, record.key.value)
@@ -419,7 +419,7 @@ class PoolMachine(RuleBasedStateMachine):
                 assert entry.allows(app)
             claimed = {*record.apps, *(app for app, _ in record.refused_apps)}
             assert claimed == set(APPS)
-            assert all(why for _, why in record.refused_apps)
+            assert all(reason for _, reason in record.refused_apps)
 
     @invariant()
     def states_show_reason_and_since(self) -> None:
@@ -431,30 +431,30 @@ class PoolMachine(RuleBasedStateMachine):
             assert record.pending_address != record.address
 
     @invariant()
-    def strangers_are_capped(self) -> None:
+    def provisional_hosts_are_capped(self) -> None:
         """1.5: Provisional hosts are capped in number and never evict another host."""
-        strangers = [
+        provisional = [
             record
             for record in self.pool.records()
             if record.state is HostState.PROVISIONAL and record.reason != "unverified"
         ]
-        assert len(strangers) <= SETTINGS.max_provisional
+        assert len(provisional) <= SETTINGS.max_provisional
 
     @invariant()
-    def verdicts_are_still_wanted_of_few(self) -> None:
+    def pending_challenges_are_bounded(self) -> None:
         """1.8: At most one challenge is pending per address, and at most two per host."""
-        wanted = [a.verify for t, a in self.asked.items() if self.pool.wants(t)]
-        assert len({(verify.host_id, verify.address) for verify in wanted}) == len(wanted)
+        pending = [a.verify for t, a in self.issued.items() if self.pool.is_ticket_valid(t)]
+        assert len({(verify.host_id, verify.address) for verify in pending}) == len(pending)
         for host_id in IDS:
-            assert sum(verify.host_id == host_id for verify in wanted) <= 2
+            assert sum(verify.host_id == host_id for verify in pending) <= 2
 
     def teardown(self) -> None:
         """1.9: Replaying the recorded messages offline produces the same table."""
-        again = Pool(CLUSTER, SETTINGS)
+        replayed_pool = Pool(CLUSTER, SETTINGS)
         for told, actions in self.told:
-            assert told(again) == actions
-        assert again.records() == self.pool.records()
-        assert again.counters == self.pool.counters
+            assert told(replayed_pool) == actions
+        assert replayed_pool.records() == self.pool.records()
+        assert replayed_pool.counters == self.pool.counters
 
 
 PoolMachine.TestCase.settings = settings(stateful_step_count=60)

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from smartgw_hosts.protocol import challenge
-from tests.support.hosts.challenges import ask, proves
-from tests.support.hosts.sidecars import Running, sidecar
+from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
 from tests.support.upstreams import (
     Script,
@@ -17,7 +17,7 @@ GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
 
 
 @contextmanager
-def front(script: Script = serve, connections: int = 100) -> Iterator[tuple[Upstream, Running]]:
+def app_with_sidecar(script: Script = serve, connections: int = 100) -> Iterator[tuple[Upstream, RunningSidecar]]:
     """Run an app with a sidecar in front of it."""
     app = Upstream(script)
     try:
@@ -28,9 +28,9 @@ def front(script: Script = serve, connections: int = 100) -> Iterator[tuple[Upst
     assert app.errors == []
 
 
-def prove(client: Downstream) -> None:
+def assert_answers_challenge(client: Downstream) -> None:
     """Assert that the sidecar still answers challenges on this connection."""
-    asked = ask()
+    asked = new_challenge()
     client.send(challenge.request(asked))
-    answer = client.answer("POST")
-    assert proves(asked, answer.status, answer.body)
+    response = client.read_response("POST")
+    assert is_valid_proof(asked, response.status, response.body)

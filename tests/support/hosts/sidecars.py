@@ -25,15 +25,15 @@ class Clock:
     """The sidecar's monotonic clock, which tests advance instead of waiting."""
 
     def __init__(self) -> None:
-        self.ahead = 0.0
+        self.offset = 0.0
 
     def monotonic(self) -> float:
         """Return `time.monotonic()` plus the offset."""
-        return time.monotonic() + self.ahead
+        return time.monotonic() + self.offset
 
 
 @dataclass(slots=True)
-class Running:
+class RunningSidecar:
     """A running sidecar."""
 
     sidecar: Sidecar
@@ -46,40 +46,40 @@ class Running:
         address = ("127.0.0.1", self.port)
         return Downstream(address, timeout=timeout, receive_buffer=receive_buffer)
 
-    def call(self, what: Callable[[], object]) -> None:
+    def call(self, callback: Callable[[], object]) -> None:
         """Run a callback on the sidecar's event loop."""
-        self.loop.call_soon_threadsafe(what)
+        self.loop.call_soon_threadsafe(callback)
 
     def stop(self, grace: float) -> None:
         """Stop the sidecar gracefully and wait for it to finish."""
         asyncio.run_coroutine_threadsafe(self.sidecar.stop(grace), self.loop).result(PATIENCE)
 
-    def later(self, seconds: float) -> None:
+    def advance_clock(self, seconds: float) -> None:
         """Advance the sidecar's clock and close the connections that have timed out."""
 
         async def sweep() -> None:
-            self.clock.ahead += seconds
+            self.clock.offset += seconds
             self.sidecar.sweep()
 
         asyncio.run_coroutine_threadsafe(sweep(), self.loop).result(PATIENCE)
 
-    def grants(self, seconds: float) -> None:
+    def wait_for_deadline(self, seconds: float) -> None:
         """Wait until reads have extended each connection's deadline to about `seconds` from now."""
         wait_until(
-            lambda: seconds - 5 <= self._left() <= seconds, what=f"a deadline in {seconds} s"
+            lambda: seconds - 5 <= self._seconds_left() <= seconds, description=f"a deadline in {seconds} s"
         )
 
-    def _left(self) -> float:
-        async def left() -> float:
-            deadlines = [connection.deadline for connection in self.sidecar._places.all()]
+    def _seconds_left(self) -> float:
+        async def seconds_left() -> float:
+            deadlines = [connection.deadline for connection in self.sidecar._slots.all()]
             return min(deadlines, default=0.0) - self.clock.monotonic()
 
-        return asyncio.run_coroutine_threadsafe(left(), self.loop).result(PATIENCE)
+        return asyncio.run_coroutine_threadsafe(seconds_left(), self.loop).result(PATIENCE)
 
 
 @contextmanager
 def sidecar(
-    to: int,
+    to_port: int,
     *,
     raw: bool = False,
     http2: bool = False,
@@ -88,7 +88,7 @@ def sidecar(
     on_app: Callable[[bool], None] | None = None,
     deployments: Mapping[str, str] | None = None,
     provider: Provider | None = None,
-) -> Iterator[Running]:
+) -> Iterator[RunningSidecar]:
     """Run a sidecar in front of a loopback port, and fail if it leaks anything on exit.
 
     Args:
@@ -97,19 +97,19 @@ def sidecar(
         deployments: Deployments that have their own servers.
     """
     clock = Clock()
-    started: list[Running] = []
+    started: list[RunningSidecar] = []
     ready = threading.Event()
-    over = asyncio.Event()
-    faults: list[object] = []
+    stop_requested = asyncio.Event()
+    loop_errors: list[object] = []
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, context: faults.append(context))
+        loop.set_exception_handler(lambda _, context: loop_errors.append(context))
         guard = None if guarded is None else WriteGuard("c1", lambda: guarded[0], guarded[1])
-        made = Sidecar(
+        instance = Sidecar(
             responder(),
             ("127.0.0.1", 0),
-            ("127.0.0.1", to),
+            ("127.0.0.1", to_port),
             raw,
             http2=http2,
             connections=connections,
@@ -118,13 +118,13 @@ def sidecar(
             deployments=deployments,
             provider=provider,
         )
-        await made.start()
+        await instance.start()
         if guard is not None:
             guard.start()
-        started.append(Running(made, loop, made.port, clock))
+        started.append(RunningSidecar(instance, loop, instance.port, clock))
         ready.set()
-        await over.wait()
-        await made.stop(0.05)
+        await stop_requested.wait()
+        await instance.stop(0.05)
         if guard is not None:
             await guard.stop()
 
@@ -137,8 +137,8 @@ def sidecar(
         try:
             yield started[0]
         finally:
-            started[0].call(over.set)
+            started[0].call(stop_requested.set)
             thread.join(PATIENCE)
     assert not thread.is_alive()
-    assert faults == []
+    assert loop_errors == []
     assert started[0].sidecar.connections == 0

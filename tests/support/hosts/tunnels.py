@@ -11,13 +11,13 @@ from contextlib import contextmanager
 
 import pytest
 
-from smartgw.features.tunnels.admission import Admission, TunnelTrust, judge
-from smartgw.routing.tunnels import OpeningNonce
-from smartgw_hosts.http.heads import PASS, Bounds, FieldNames, parse_request
+from smartgw.features.tunnels.admission import Admission, TunnelTrust, authorize_handshake
+from smartgw.routing.tunnels import HandshakeNonce
+from smartgw_hosts.http.heads import PASS, Bounds, HeaderClassifier, parse_request
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
-from smartgw_hosts.tunnel.opening import NONCE_BYTES, Greeting, opening_length, read_opening
+from smartgw_hosts.tunnel.opening import NONCE_BYTES, Greeting, handshake_length, read_handshake
 from tests.support.http2 import Http2Client
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE
@@ -26,66 +26,66 @@ CLUSTER, HOST, APP = "eu-1", "gpu-7", "shop"
 IDENTITY = Identity.from_seed(b"7" * 32)
 ENROLLMENT = Enrollment(HOST, IDENTITY.public_key, CLUSTER, (APP,))
 TRUST = TunnelTrust(CLUSTER, frozenset({"127.0.0.1"}), {HOST: ENROLLMENT}, {}, {}, True)
-_NAMES = FieldNames(lambda _: PASS)
+_NAMES = HeaderClassifier(lambda _: PASS)
 
 
-class Accepted(Downstream):
+class AcceptedConnection(Downstream):
     """An accepted connection."""
 
     def __init__(self, accepted: socket.socket) -> None:
         self.socket = accepted
         self.socket.settimeout(PATIENCE)
         self.buffer = bytearray()
-        self.got = bytearray()
+        self.received = bytearray()
         self.ended = ""
 
     def request_head(self) -> bytes:
         """Read the next request head, without the terminating blank line."""
-        while (end := self.buffer.find(b"\r\n\r\n")) < 0:
+        while (head_end := self.buffer.find(b"\r\n\r\n")) < 0:
             assert self.receive(), "the host closed the connection"
-        head = bytes(self.buffer[:end])
-        del self.buffer[: end + 4]
+        head = bytes(self.buffer[:head_end])
+        del self.buffer[: head_end + 4]
         return head
 
 
-class HandMadeGateway:
+class FakeTunnelGateway:
     """A fake gateway replica that accepts tunnels. Change `replica` to simulate a restart."""
 
     def __init__(self) -> None:
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.listener.settimeout(PATIENCE)
-        self.place = "0123456789abcdef"
+        self.replica = "0123456789abcdef"
         self.admissions: list[Admission] = []
-        self._accepted: Accepted | None = None
+        self._accepted: AcceptedConnection | None = None
 
     @property
     def url(self) -> str:
         """The URL that the host dials."""
         return f"http://127.0.0.1:{self.listener.getsockname()[1]}"
 
-    def downstream(self) -> Accepted:
+    def downstream(self) -> AcceptedConnection:
         """Return the connection for the next HTTP/2 client to use."""
         assert self._accepted is not None
         return self._accepted
 
-    def greet(self) -> tuple[Accepted, Greeting]:
+    def greet(self) -> tuple[AcceptedConnection, Greeting]:
         """Accept a connection and send the greeting."""
-        accepted = Accepted(self.listener.accept()[0])
+        accepted = AcceptedConnection(self.listener.accept()[0])
         assert accepted.request_head().startswith(b"GET /.well-known/smartgw/tunnel HTTP/1.1")
-        greeting = Greeting(CLUSTER, self.place, encode64(secrets.token_bytes(NONCE_BYTES)))
+        greeting = Greeting(CLUSTER, self.replica, encode64(secrets.token_bytes(NONCE_BYTES)))
         body = greeting.encode()
         accepted.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body), body)
         return accepted, greeting
 
-    def admit(self) -> tuple[Accepted, Admission]:
+    def admit(self) -> tuple[AcceptedConnection, Admission]:
         """Accept a connection and validate its handshake."""
         accepted, greeting = self.greet()
-        length = opening_length(parse_request(accepted.request_head(), _NAMES, Bounds()))
+        length = handshake_length(parse_request(accepted.request_head(), _NAMES, Bounds()))
         while len(accepted.buffer) < length:
             assert accepted.receive()
-        opening = read_opening(bytes(accepted.buffer), length)
+        handshake = read_handshake(bytes(accepted.buffer), length)
         accepted.buffer.clear()
-        admission = judge(opening, OpeningNonce(greeting.nonce, 0.0), TRUST, 0.0, time.time())
+        admission = authorize_handshake(handshake, HandshakeNonce(greeting.nonce, 0.0), TRUST, 0.0, time.time())
         self.admissions.append(admission)
         return accepted, admission
 
@@ -97,31 +97,31 @@ class HandMadeGateway:
             b"Upgrade: smartgw-tunnel/1\r\n\r\n"
         )
         client = Http2Client(self, APP)
-        told = b'{"place": "%b", "places": [{"id": "%b"}]}' % ((self.place.encode(),) * 2)
-        number = client.request("/.well-known/smartgw/places", "PUT", body=told)
-        assert client.answer(number).status == 204
+        replica_list = b'{"place": "%b", "places": [{"id": "%b"}]}' % ((self.replica.encode(),) * 2)
+        stream_id = client.request("/.well-known/smartgw/places", "PUT", body=replica_list)
+        assert client.read_response(stream_id).status == 204
         return client
 
 
 @contextmanager
-def dialing(
-    gateway: HandMadeGateway, to: int, *, superseded: bool = False
+def run_tunnel_host(
+    gateway: FakeTunnelGateway, to_port: int, *, superseded: bool = False
 ) -> Iterator[Callable[[], None]]:
     """Run a tunnel host for the app on a loopback port, and yield a function that stops it.
 
     With `superseded`, the host is expected to exit because a newer process has replaced it.
     """
     started = threading.Event()
-    over = asyncio.Event()
-    faults: list[object] = []
+    stop_requested = asyncio.Event()
+    loop_errors: list[object] = []
     loops: list[asyncio.AbstractEventLoop] = []
 
     async def main() -> None:
         loops.append(asyncio.get_running_loop())
-        loops[0].set_exception_handler(lambda _, context: faults.append(context))
+        loops[0].set_exception_handler(lambda _, context: loop_errors.append(context))
         agent = TunnelAgent(
             gateways=[gateway.url],
-            to=("127.0.0.1", to),
+            to=("127.0.0.1", to_port),
             apps=[APP],
             host_id=HOST,
             identity=IDENTITY,
@@ -133,20 +133,20 @@ def dialing(
                 with pytest.raises(Superseded):
                     await asyncio.wait_for(agent.wait(), PATIENCE)
                 return
-            await over.wait()
+            await stop_requested.wait()
 
-    def end() -> None:
+    def stop() -> None:
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
-            loops[0].call_soon_threadsafe(over.set)
+            loops[0].call_soon_threadsafe(stop_requested.set)
 
     thread = threading.Thread(target=lambda: asyncio.run(main()))
     thread.start()
     assert started.wait(PATIENCE)
     try:
-        yield end
+        yield stop
     finally:
-        end()
+        stop()
         gateway.listener.close()
         thread.join(2 * PATIENCE)
     assert not thread.is_alive()
-    assert faults == []
+    assert loop_errors == []

@@ -1,8 +1,8 @@
 """Builds host records and evaluates their problems."""
 
 from smartgw.base.telemetry.problem import Problem
-from smartgw.control.health.history import judge
-from smartgw.features.hosts.monitor import HostWatch
+from smartgw.control.health.history import root_causes
+from smartgw.features.hosts.monitor import HostMonitor
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.registry.records import HostRecord, HostState
 from tests.support.reported_errors import GATEWAY
@@ -32,10 +32,10 @@ def host(name: str, reason: str = "verified", detail: str = "") -> HostRecord:
 
 
 def problems(
-    watch: HostWatch, now: float = 0.0, skewed: tuple[HostRecord, ...] = (), *, owner: bool = True
+    watch: HostMonitor, now: float = 0.0, skewed: tuple[HostRecord, ...] = (), *, owner: bool = True
 ) -> list[Problem]:
     """Return the problems reported for a cluster in which all apps are registered."""
-    faults = watch.faults(
+    findings = watch.faults(
         now, skewed=skewed, owns=lambda app: owner, expected=lambda app: True, peers=True
     )
-    return list(judge(filter(None, faults), GATEWAY))
+    return list(root_causes(filter(None, findings), GATEWAY))

@@ -1,21 +1,21 @@
 """Sample problems for tests of reports and their rendering."""
 
-from smartgw.base.telemetry.problem import PartFault, Subject, SubjectKind
+from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.control.health.problems import CLIENTS_RATE_LIMITED, GATEWAY_OVERLOADED
 from smartgw.features.hosts.problems import APP_DOWN
 from smartgw.state.problems import NATS_DOWN, STATE_DOWN
 
-BUS = PartFault(NATS_DOWN, {"why": "refused", "addresses": "a:1", "hosts": 43})
-STATE = PartFault(STATE_DOWN, {"why": "no leader", "effect": "", "next": ""})
-SLOW = PartFault(GATEWAY_OVERLOADED, {"late": 90})
+NATS_FINDING = Finding(NATS_DOWN, {"why": "refused", "addresses": "a:1", "hosts": 43})
+STATE = Finding(STATE_DOWN, {"why": "no leader", "effect": "", "next": ""})
+SLOW = Finding(GATEWAY_OVERLOADED, {"late": 90})
 SHOP = Subject(SubjectKind.APP, "shop")
-LIMITED = PartFault(
+LIMITED = Finding(
     CLIENTS_RATE_LIMITED,
     {"app": "shop", "refused": 1, "requests": 2, "client": "c", "share": 100, "limit": ""},
     SHOP,
     requests=1,
 )
-DOWN = PartFault(
+DOWN = Finding(
     APP_DOWN,
     dict.fromkeys(("app", "cluster", "why", "effect", "next"), "x"),
     SHOP,

@@ -2,11 +2,11 @@
 
 import pytest
 
-from smartgw.base.client_ip import caller_of
+from smartgw.base.client_ip import client_ip_key
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "second"),
     [
         ("2001:db8:1::1", "2001:db8:1:ffff::2"),  # R06
         ("::ffff:192.0.2.1", "192.0.2.1"),  # R07
@@ -18,13 +18,13 @@ from smartgw.base.client_ip import caller_of
         ("2001:DB8:1::1", "2001:0db8:0001:0000::0001"),
     ],
 )
-def test_one_caller(one: str, other: str) -> None:
+def test_addresses_share_a_key(first: str, second: str) -> None:
     """6.1: IPv6 is grouped by /48; mapped and NAT64 addresses count as IPv4."""
-    assert caller_of(one) == caller_of(other)
+    assert client_ip_key(first) == client_ip_key(second)
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "second"),
     [
         ("2001:db8:1::1", "2001:db8:2::1"),  # R06
         ("192.0.2.1", "192.0.2.2"),
@@ -35,12 +35,12 @@ def test_one_caller(one: str, other: str) -> None:
         ("::1", "0.0.0.1"),
     ],
 )
-def test_two_callers(one: str, other: str) -> None:
+def test_addresses_have_different_keys(first: str, second: str) -> None:
     """6.1: unrelated addresses are counted separately."""
-    assert caller_of(one) != caller_of(other)
+    assert client_ip_key(first) != client_ip_key(second)
 
 
 @pytest.mark.parametrize("text", ["unix", "", "not:an:address", "1.2.3"])
-def test_what_is_no_address_is_a_caller_of_its_own(text: str) -> None:
+def test_non_ip_peer_names_get_their_own_key(text: str) -> None:
     """6.1: non-IP peer names get their own key."""
-    assert caller_of(text) == text
+    assert client_ip_key(text) == text

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.errors import (
-    ANSWERS,
-    REFUSED_MESSAGE,
-    Fault,
+    ERROR_SPECS,
+    PARSE_ERROR_REASONS,
+    ErrorSource,
     Reason,
     body,
-    counted,
+    pluralize,
     proxy_status,
     wants_html,
 )
@@ -44,9 +44,9 @@ REASONS = st.sampled_from(list(Reason))
 
 
 @pytest.mark.parametrize("reason", list(Reason))
-def test_every_reason_has_its_answer(reason: Reason) -> None:
+def test_every_reason_has_a_response(reason: Reason) -> None:
     """3.10: each reason has a status, a source, a message and an error type."""
-    answer = ANSWERS[reason]
+    answer = ERROR_SPECS[reason]
     assert answer.phrase == HTTPStatus(answer.status).phrase.replace("-URI", " URI") or (
         answer.phrase in ("URI Too Long", "Request Header Fields Too Large", "Content Too Large")
     )
@@ -54,7 +54,7 @@ def test_every_reason_has_its_answer(reason: Reason) -> None:
     assert answer.error in ERROR_TYPES if answer.status >= 400 else answer.error is None
     assert re.fullmatch(r"[A-Z][^<>&\"]+\.", answer.text)
     assert re.fullmatch(r"[a-z]+(_[a-z]+)*", reason.value)
-    if answer.fault is Fault.DOWNSTREAM:
+    if answer.source is ErrorSource.DOWNSTREAM:
         assert answer.status < 500 or answer.status == 505
     else:
         assert answer.status >= 500
@@ -77,9 +77,9 @@ def test_every_reason_has_its_answer(reason: Reason) -> None:
         (Reason.CONNECT_TIMEOUT, 504),
     ],
 )
-def test_statuses_of_the_contract(reason: Reason, status: int) -> None:
+def test_statuses_match_the_contract(reason: Reason, status: int) -> None:
     """3.4, 3.5, 5: unknown 404, no upstream 503, CONNECT 405, reset 502, timeout 504."""
-    assert ANSWERS[reason].status == status
+    assert ERROR_SPECS[reason].status == status
 
 
 def test_refused_messages() -> None:
@@ -89,10 +89,10 @@ def test_refused_messages() -> None:
         source = Path(module.__file__ or "").read_text()
         refused |= {int(status) for status in re.findall(r"MessageRefused\((\d+)", source)}
     # An invalid upstream response becomes a 502.
-    assert refused - {502} == set(REFUSED_MESSAGE)
-    for status, reason in REFUSED_MESSAGE.items():
-        assert ANSWERS[reason].status == status
-        assert ANSWERS[reason].close
+    assert refused - {502} == set(PARSE_ERROR_REASONS)
+    for status, reason in PARSE_ERROR_REASONS.items():
+        assert ERROR_SPECS[reason].status == status
+        assert ERROR_SPECS[reason].close
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_refused_messages() -> None:
         (b"\xff", False),
     ],
 )
-def test_who_gets_a_page(accept: bytes | None, page: bool) -> None:
+def test_accept_header_selects_html_or_json(accept: bytes | None, page: bool) -> None:
     """3.10: errors are JSON for API clients and a small HTML page for browsers, by Accept."""
     assert wants_html(accept) is page
 
@@ -155,7 +155,7 @@ def test_json(detail: str) -> None:
     assert payload.endswith(b"\n")
 
 
-class Page(HTMLParser):
+class PageParser(HTMLParser):
     """Collects the elements and text of an HTML page."""
 
     def __init__(self, text: str) -> None:
@@ -172,40 +172,40 @@ class Page(HTMLParser):
         self.words += data
 
 
-ANY = st.text(st.characters(exclude_categories=["Cs"]), max_size=40) | st.just(
+ANY_TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=40) | st.just(
     "<script>{status}</script>&\"'{0}"
 )
 
 
-@given(REASONS, ANY, ANY)
+@given(REASONS, ANY_TEXT, ANY_TEXT)
 def test_page(reason: Reason, request_id: str, detail: str) -> None:
     """3.10: the HTML page has the same content and escapes all input."""
     media_type, payload = body(reason, request_id, detail, as_html=True)
     assert media_type == "text/html; charset=utf-8"
-    page = Page(payload.decode())
-    plain = Page(body(reason, "", "x" if detail else "", as_html=True)[1].decode())
+    page = PageParser(payload.decode())
+    plain = PageParser(body(reason, "", "x" if detail else "", as_html=True)[1].decode())
     assert page.elements == plain.elements
     assert "script" not in page.elements
-    assert f"{ANSWERS[reason].status} {reason.value}" in page.words
-    assert ANSWERS[reason].text in page.words
+    assert f"{ERROR_SPECS[reason].status} {reason.value}" in page.words
+    assert ERROR_SPECS[reason].text in page.words
 
 
-@given(REASONS, ANY, ANY)
+@given(REASONS, ANY_TEXT, ANY_TEXT)
 def test_any_json(reason: Reason, request_id: str, detail: str) -> None:
     """3.10: the body is valid JSON for any detail and request ID."""
     error = json.loads(body(reason, request_id, detail, as_html=False)[1])["error"]
-    assert (error["status"], error["reason"]) == (ANSWERS[reason].status, reason.value)
+    assert (error["status"], error["reason"]) == (ERROR_SPECS[reason].status, reason.value)
     assert (error["request_id"], error.get("detail", "")) == (request_id, detail)
 
 
-@given(REASONS, ANY)
+@given(REASONS, ANY_TEXT)
 def test_proxy_status(reason: Reason, detail: str) -> None:
     """3.10 (RFC 9209, RFC 9651): Proxy-Status names the gateway and the error, with details as one
     string.
     """
     value = proxy_status(reason, detail).decode("ascii")
     head, _, rest = value.partition('; details="')
-    error = ANSWERS[reason].error
+    error = ERROR_SPECS[reason].error
     assert head == ("smartgw" if error is None else f"smartgw; error={error}")
     assert bool(rest) == bool(detail)
     if rest:
@@ -214,8 +214,8 @@ def test_proxy_status(reason: Reason, detail: str) -> None:
         assert shown == "".join(c if " " <= c <= "~" else "?" for c in detail)
 
 
-def test_numbers_have_their_noun() -> None:
+def test_counts_are_pluralized_correctly() -> None:
     """3.10: counts are pluralized correctly."""
-    assert [counted(n, "request") for n in (0, 1, 2, 6000)] == [
+    assert [pluralize(n, "request") for n in (0, 1, 2, 6000)] == [
         *("0 requests", "1 request", "2 requests", "6,000 requests")
     ]

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.fair_share import Pressure, connection_limits, may_have_more
+from smartgw.base.fair_share import MemoryPressure, connection_limits, can_acquire_share
 
 
 def fill(limit: int, holders: int) -> list[int]:
@@ -14,53 +14,53 @@ def fill(limit: int, holders: int) -> list[int]:
     while taken:
         taken = False
         for holder in range(holders):
-            if may_have_more(limit, sum(held), held[holder]):
+            if can_acquire_share(limit, sum(held), held[holder]):
                 held[holder] += 1
                 taken = True
     return held
 
 
 @pytest.mark.parametrize(
-    ("limit", "holders", "each"), [(100, 1, 50), (90, 2, 30), (100, 3, 25), (1000, 9, 100)]
+    ("limit", "holders", "expected_share"), [(100, 1, 50), (90, 2, 30), (100, 3, 25), (1000, 9, 100)]
 )
-def test_greedy_holders_leave_as_much_as_each_has(limit: int, holders: int, each: int) -> None:
+def test_greedy_holders_leave_one_share_free(limit: int, holders: int, expected_share: int) -> None:
     """3.11: one app or caller cannot exhaust a shared resource."""
-    assert fill(limit, holders) == [each] * holders
+    assert fill(limit, holders) == [expected_share] * holders
 
 
 @given(st.integers(1, 300), st.integers(1, 20))
-def test_never_more_than_there_is_and_never_nothing(limit: int, holders: int) -> None:
+def test_shares_stay_within_the_limit_and_leave_room(limit: int, holders: int) -> None:
     """3.11: the total is bounded, and a new holder can acquire."""
     held = fill(limit, holders)
     assert sum(held) <= limit
-    assert limit < 2 or may_have_more(limit, sum(held), 0) or sum(held) == limit
+    assert limit < 2 or can_acquire_share(limit, sum(held), 0) or sum(held) == limit
 
 
 @pytest.mark.parametrize(
-    ("files", "wished", "limits"),
+    ("files", "requested", "limits"),
     [(256, 50_000, (96, 96)), (1_048_576, 50_000, (50_000, 992_548)), (10, 50_000, (1, 1))],
 )
-def test_descriptors_are_divided(files: int, wished: int, limits: tuple[int, int]) -> None:
+def test_descriptors_are_divided(files: int, requested: int, limits: tuple[int, int]) -> None:
     """3.11: descriptors are split between clients, hosts and a reserve."""
-    assert connection_limits(files, wished) == limits
+    assert connection_limits(files, requested) == limits
 
 
-def test_pressure_does_not_flutter() -> None:
+def test_memory_pressure_has_hysteresis() -> None:
     """3.11: connections are rejected above 90% and accepted again below 80%."""
-    pressure = Pressure(1000)
-    assert [pressure.look(size) for size in (899, 901, 850, 801, 799, 850)] == [
+    pressure = MemoryPressure(1000)
+    assert [pressure.update(size) for size in (899, 901, 850, 801, 799, 850)] == [
         *(False, True, True, True, False, False)
     ]
-    assert not Pressure(None).look(1 << 60)
+    assert not MemoryPressure(None).update(1 << 60)
 
 
 def test_requests_are_refused_after_connections() -> None:
     """3.11: new requests are rejected above 95% and accepted again below 90%."""
-    pressure = Pressure(1000)
+    pressure = MemoryPressure(1000)
     found = []
     for size in (499, 501, 940, 951, 910, 899, 940):
-        pressure.look(size)
-        found.append((pressure.near, pressure.high, pressure.higher))
+        pressure.update(size)
+        found.append((pressure.near_limit, pressure.high, pressure.critical))
     assert found == [
         (False, False, False),
         (True, False, False),

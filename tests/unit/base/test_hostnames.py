@@ -30,7 +30,7 @@ HOSTNAMES = [
     ("r3---sn-x.example", "r3---sn-x.example"),
     ("4.example", "4.example"),
 ]
-NO_HOSTNAMES = [
+INVALID_HOSTNAMES = [
     *("", ".", "shop", "shop.", "a..b", ".a.b", "a.b..", "*.example.com", "a b.c", "a_b.example"),
     *("-a.example", "a-.example", "x@evil.example", "a.example:80", "a/b.c", "a.example/"),
     # IP addresses in every format that browsers accept.
@@ -43,15 +43,15 @@ NO_HOSTNAMES = [
 
 
 @pytest.mark.parametrize(("text", "hostname"), HOSTNAMES)
-def test_a_hostname_has_one_form(text: str, hostname: str) -> None:
+def test_hostname_is_canonicalized(text: str, hostname: str) -> None:
     """3.2: IDN hostnames are converted by IDNA 2008 with a round-trip check."""
     assert canonical_hostname(text) == hostname
     assert canonical_hostname(hostname) == hostname
     assert is_hostname(hostname)
 
 
-@pytest.mark.parametrize("text", NO_HOSTNAMES)
-def test_what_is_no_hostname_is_refused(text: str) -> None:
+@pytest.mark.parametrize("text", INVALID_HOSTNAMES)
+def test_invalid_hostname_is_rejected(text: str) -> None:
     """3.2: names that fail a round trip or resemble an IP address are rejected."""
     with pytest.raises(ValueError, match=r".: |must|not"):
         canonical_hostname(text)
@@ -61,14 +61,14 @@ def test_what_is_no_hostname_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "label"), [("shop", "shop"), ("Shop", "shop"), ("ü", "xn--tda"), ("1", "1")]
 )
-def test_a_label_has_one_form(text: str, label: str) -> None:
+def test_label_is_canonicalized(text: str, label: str) -> None:
     """3.3: an app's label is a single DNS label."""
     assert canonical_label(text) == label
     assert is_label(label)
 
 
 @pytest.mark.parametrize("text", ["", "a.b", "-a", "a-", "a_b", "a" * 64, "*", "a\n"])
-def test_what_is_no_label_is_refused(text: str) -> None:
+def test_invalid_label_is_rejected(text: str) -> None:
     """3.3: only a single label is covered by the wildcard certificate."""
     with pytest.raises(ValueError, match="must be"):
         canonical_label(text)
@@ -89,7 +89,7 @@ def test_what_is_no_label_is_refused(text: str) -> None:
         ("capacitor://localhost", "capacitor://localhost"),
     ],
 )
-def test_an_origin_has_one_form(text: str, origin: str) -> None:
+def test_origin_is_canonicalized(text: str, origin: str) -> None:
     """3.9: origins are compared exactly with the serialized origin."""
     assert canonical_origin(text) == origin
     assert is_origin(origin)
@@ -109,7 +109,7 @@ def test_an_origin_has_one_form(text: str, origin: str) -> None:
         *("http://0x7f.1", "https://a.example:\uff18", "//a.example", "https://a.example//"),
     ],
 )
-def test_what_is_no_origin_is_refused(text: str) -> None:
+def test_invalid_origin_is_rejected(text: str) -> None:
     """3.9: wildcard, opaque and malformed origins are rejected."""
     with pytest.raises(ValueError, match=r"must be|not|Expected|At least|longer"):
         canonical_origin(text)
@@ -117,19 +117,19 @@ def test_what_is_no_origin_is_refused(text: str) -> None:
 
 
 @given(st.text(max_size=40))
-def test_every_text_is_refused_or_comes_to_rest(text: str) -> None:
+def test_canonicalization_is_idempotent(text: str) -> None:
     """3.2: canonicalization is idempotent."""
-    for canonical, holds in ((canonical_hostname, is_hostname), (canonical_origin, is_origin)):
+    for canonical, is_valid in ((canonical_hostname, is_hostname), (canonical_origin, is_origin)):
         try:
-            once = canonical(text)
+            normalized = canonical(text)
         except ValueError:
-            assert not holds(text)
+            assert not is_valid(text)
         else:
-            assert canonical(once) == once
-            assert holds(once)
+            assert canonical(normalized) == normalized
+            assert is_valid(normalized)
 
 
-def test_many_hostnames_are_judged_as_each_alone() -> None:
+def test_bulk_validation_matches_individual_validation() -> None:
     """3.2: bulk validation matches individual validation."""
     parts = ("", ".", "-", "a", "7", "0x", "A", "\n", "\ud800", "xn--", "b" * 63, "c." * 126)
     for text in map("".join, product(parts, repeat=4)):

@@ -11,26 +11,26 @@ CHANGES = st.lists(
 
 
 @given(CHANGES)
-def test_it_is_a_mapping_and_the_ones_before_stay_as_they_are(
+def test_edits_match_a_dict_and_preserve_earlier_versions(
     changes: list[list[tuple[int, int | None]]],
 ) -> None:
     shards: PersistentMap[str, int] = PersistentMap()
-    proper: dict[str, int] = {}
+    model: dict[str, int] = {}
     before: list[tuple[PersistentMap[str, int], dict[str, int]]] = []
-    for some in changes:
-        before.append((shards, dict(proper)))
+    for batch in changes:
+        before.append((shards, dict(model)))
         edit = shards.edit()
-        for number, value in some:
+        for number, value in batch:
             key = str(number)
             if value is None:
                 edit.drop(key)
-                proper.pop(key, None)
+                model.pop(key, None)
             else:
                 edit.put(key, value)
-                proper[key] = value
-            assert edit.get(key) == proper.get(key)
+                model[key] = value
+            assert edit.get(key) == model.get(key)
         shards = edit.done()
-    for mapping, expected in [*before, (shards, proper)]:
+    for mapping, expected in [*before, (shards, model)]:
         assert dict(mapping.items()) == expected
         assert len(mapping) == len(expected)
         assert sorted(mapping) == sorted(expected)
@@ -40,7 +40,7 @@ def test_it_is_a_mapping_and_the_ones_before_stay_as_they_are(
         assert mapping.get("absent") is None
 
 
-def test_an_edit_that_changes_nothing_is_the_same_mapping() -> None:
+def test_empty_edit_returns_the_same_map() -> None:
     shards: PersistentMap[str, int] = PersistentMap()
     edit = shards.edit()
     edit.drop("absent")

@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.readiness import FILL_SECONDS, FirstFill, Phase, judge
-from smartgw.base.telemetry.problem import PartFault, described
+from smartgw.base.readiness import FILL_SECONDS, InitialTableWait, Phase, evaluate_readiness
+from smartgw.base.telemetry.problem import Finding, render_finding
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from tests.support.reported_errors import GATEWAY
 
-GOOD: dict[str, Any] = {
+HEALTHY_FACTS: dict[str, Any] = {
     "phase": Phase.SERVING,
     "ending": False,
     "known": True,
@@ -19,7 +19,7 @@ GOOD: dict[str, Any] = {
     "undecided": (),
     "problems": (),
 }
-OVERLOADED = described(PartFault(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
+OVERLOADED = render_finding(Finding(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
 
 
 @pytest.mark.parametrize(
@@ -37,20 +37,20 @@ OVERLOADED = described(PartFault(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
         ({"problems": [OVERLOADED]}, [], ["gateway_overloaded: gw-1 has too much work"]),
     ],
 )
-def test_what_is_missing_and_what_is_degraded(
+def test_missing_and_degraded_dependencies(
     facts: dict[str, Any], missing: list[str], degraded: list[str]
 ) -> None:
     """11.3: `/readyz` lists both, but only missing ones fail the check."""
-    found = judge(**{**GOOD, **facts})
+    found = evaluate_readiness(**{**HEALTHY_FACTS, **facts})
     assert found.ready == (not missing)
-    for lines, begins in ((found.missing, missing), (found.degraded, degraded)):
-        assert len(lines) == len(begins)
-        assert all(line.startswith(begin) for line, begin in zip(lines, begins, strict=True))
+    for lines, prefixes in ((found.missing, missing), (found.degraded, degraded)):
+        assert len(lines) == len(prefixes)
+        assert all(line.startswith(prefix) for line, prefix in zip(lines, prefixes, strict=True))
 
 
 @pytest.mark.parametrize(("filling", "seconds"), [(False, 1.0), (True, FILL_SECONDS)])
-def test_waits_once_for_a_table_that_fills(filling: bool, seconds: float) -> None:
+def test_waits_only_for_the_initial_sync(filling: bool, seconds: float) -> None:
     """11.2: the wait is bounded, and later changes do not affect readiness."""
-    first = FirstFill()
+    first = InitialTableWait()
     assert first.missing(True, 0.0) == ("table: still loading the hosts' apps",)
     assert first.missing(filling, seconds) == first.missing(True, seconds + 1) == ()

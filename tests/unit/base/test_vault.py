@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import Locked, Vault, make_vault
+from smartgw.base.vault import DecryptionError, Encryptor, load_encryptor
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import seed_file
 
@@ -15,41 +15,41 @@ OLD, NEW = (Identity.from_seed(bytes([number]) * 32) for number in (1, 2))
 
 
 @given(st.text(), st.binary(max_size=300))
-def test_a_secret_is_for_one_record(name: str, secret: bytes) -> None:
+def test_ciphertext_is_bound_to_its_record_name(name: str, secret: bytes) -> None:
     """9.4: ciphertext is bound to its record name."""
-    vault = Vault([OLD])
-    sealed = vault.seal(name, secret)
-    assert vault.open(name, sealed) == secret
-    with pytest.raises(Locked, match="different record"):
-        vault.open(f"{name}.", sealed)
+    encryptor = Encryptor([OLD])
+    sealed = encryptor.seal(name, secret)
+    assert encryptor.open(name, sealed) == secret
+    with pytest.raises(DecryptionError, match="different record"):
+        encryptor.open(f"{name}.", sealed)
 
 
 def test_an_altered_secret_is_refused() -> None:
     """9.4: write access to the state is not enough to forge a secret."""
-    vault = Vault([OLD])
-    sealed = vault.seal("shop", b"secret")
-    for place in range(16, len(sealed)):
-        other = "A" if sealed[place] != "A" else "B"
-        with pytest.raises(Locked):
-            vault.open("shop", f"{sealed[:place]}{other}{sealed[place + 1 :]}")
+    encryptor = Encryptor([OLD])
+    sealed = encryptor.seal("shop", b"secret")
+    for index in range(16, len(sealed)):
+        other = "A" if sealed[index] != "A" else "B"
+        with pytest.raises(DecryptionError):
+            encryptor.open("shop", f"{sealed[:index]}{other}{sealed[index + 1 :]}")
 
 
-def test_two_keys_count_during_a_rotation() -> None:
+def test_both_keys_work_during_rotation() -> None:
     """9.4: at every step, each gateway can decrypt the others' secrets."""
-    steps = [Vault(keys) for keys in ([OLD], [OLD, NEW], [NEW, OLD], [NEW])]
-    for number, vault in enumerate(steps):
+    steps = [Encryptor(keys) for keys in ([OLD], [OLD, NEW], [NEW, OLD], [NEW])]
+    for number, encryptor in enumerate(steps):
         for other in steps[max(0, number - 1) : number + 2]:
-            assert other.open("shop", vault.seal("shop", b"secret")) == b"secret"
+            assert other.open("shop", encryptor.seal("shop", b"secret")) == b"secret"
     assert steps[1].key_id != steps[2].key_id
 
 
-def test_a_gateway_without_the_key_says_so() -> None:
+def test_missing_key_is_reported() -> None:
     """9.4: the error suggests a fix and reveals no secret."""
-    with pytest.raises(Locked, match=r"encryption\.key_file"):
-        Vault([NEW]).open("shop", Vault([OLD]).seal("shop", b"secret"))
+    with pytest.raises(DecryptionError, match=r"encryption\.key_file"):
+        Encryptor([NEW]).open("shop", Encryptor([OLD]).seal("shop", b"secret"))
 
 
-def test_the_clusters_identity_seals_where_no_key_is_named(tmp_path: Path) -> None:
+def test_cluster_identity_is_the_default_encryption_key(tmp_path: Path) -> None:
     """9.4: `encryption.key_file` takes precedence; with neither, there is no shared key."""
     values: dict[str, object] = {
         "cluster": "east",
@@ -59,11 +59,11 @@ def test_the_clusters_identity_seals_where_no_key_is_named(tmp_path: Path) -> No
     }
 
     def sealed_by(**tables: object) -> str | None:
-        vault = make_vault(Settings.model_validate(values | tables))
-        return None if vault is None else vault.key_id
+        encryptor = load_encryptor(Settings.model_validate(values | tables))
+        return None if encryptor is None else encryptor.key_id
 
-    identity, own = seed_file(tmp_path / "a", "a"), seed_file(tmp_path / "b", "b")
+    identity, encryption_key = seed_file(tmp_path / "a", "a"), seed_file(tmp_path / "b", "b")
     assert sealed_by() is None
-    both = {"identity": {"seed_file": str(identity)}, "encryption": {"key_file": str(own)}}
+    both = {"identity": {"seed_file": str(identity)}, "encryption": {"key_file": str(encryption_key)}}
     assert sealed_by(identity=both["identity"]) != sealed_by(**both)
     assert sealed_by(**both) == sealed_by(vault=both["vault"])

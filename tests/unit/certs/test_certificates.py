@@ -8,40 +8,40 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from smartgw_certs.checks import CertificateFault, CertificateRefused, read
+from smartgw_certs.checks import RejectionReason, CertificateRefused, load_certificate
 from smartgw_certs.choice import Certificate, CertificateIndex, choose
-from smartgw_certs.local import new_authority, pem_of, read_authority
+from smartgw_certs.local import new_local_ca, key_to_pem, load_local_ca
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "certificates"
 NOW = 1_800_000_000
-AUTHORITY = new_authority("Ours", "example.com", NOW)
+TEST_CA = new_local_ca("Ours", "example.com", NOW)
 
 
 def cases(name: str) -> list[Any]:
     return [json.loads(line) for line in (CASES / name).read_text().splitlines()]
 
 
-def judged(case: dict[str, Any], **options: bool) -> str:
+def validation_result(case: dict[str, Any], **options: bool) -> str:
     """Return "good", or the reason the certificate is rejected."""
     chain, key = case["chain"].encode(), base64.b64decode(case["key_b64"])
     try:
-        read(chain, key, NOW, case["names"], **options)
+        load_certificate(chain, key, NOW, case["names"], **options)
     except CertificateRefused as refused:
-        return refused.fault.value
+        return refused.reason.value
     return "good"
 
 
 @pytest.mark.parametrize("case", cases("checks.jsonl"), ids=lambda case: case["why"])
-def test_a_certificate_is_checked_before_it_is_in_force(case: dict[str, Any]) -> None:
+def test_certificate_is_validated_before_use(case: dict[str, Any]) -> None:
     """9.7: an invalid certificate is rejected with a specific reason."""
-    assert judged(case) == case["want"]
+    assert validation_result(case) == case["want"]
 
 
-def test_one_that_has_ended_serves_where_there_is_no_better() -> None:
+def test_expired_certificate_is_a_last_resort() -> None:
     """9.8: a browser warning is better than plain HTTP."""
-    (case,) = (case for case in cases("checks.jsonl") if case["want"] == CertificateFault.EXPIRED)
-    assert judged(case, out_of_date=True) == "good"
+    (case,) = (case for case in cases("checks.jsonl") if case["want"] == RejectionReason.EXPIRED)
+    assert validation_result(case, ignore_validity=True) == "good"
 
 
 def test_a_chain_is_put_in_order_and_sent_without_its_root() -> None:
@@ -50,30 +50,30 @@ def test_a_chain_is_put_in_order_and_sent_without_its_root() -> None:
     end = "-----END CERTIFICATE-----\n"
     parts = [part + end for part in case["chain"].split(end) if part.strip()]
     key = base64.b64decode(case["key_b64"])
-    turned = read("".join(reversed(parts)).encode(), key, NOW)
-    assert turned.chain == "".join(parts[:2]).encode()
-    assert "PRIVATE" not in repr(turned)
+    reordered = load_certificate("".join(reversed(parts)).encode(), key, NOW)
+    assert reordered.chain == "".join(parts[:2]).encode()
+    assert "PRIVATE" not in repr(reordered)
 
 
 @pytest.mark.parametrize("case", cases("sni.jsonl"), ids=lambda case: case["why"])
-def test_the_certificate_for_a_name(case: dict[str, Any]) -> None:
+def test_certificate_selection(case: dict[str, Any]) -> None:
     """9.8: prefer valid, then operator-provided, exact match and latest expiry."""
     store = json.loads((CASES / "store.json").read_text())
     ids: dict[Certificate, str] = {}
-    for one in store["certificates"]:
-        names, span = frozenset(one["names"]), (one["not_before"], one["not_after"])
-        ids[Certificate(names, *span, by_operator=one["by"] == "operator")] = one["id"]
+    for entry in store["certificates"]:
+        names, span = frozenset(entry["names"]), (entry["not_before"], entry["not_after"])
+        ids[Certificate(names, *span, by_operator=entry["by"] == "operator")] = entry["id"]
     served = {*store["served"], "smart-app.example", "api.gateways.example"}
 
     def is_served(name: str) -> bool:
-        above = name.partition(".")[2]
-        return name in served or f"*.{above}" in served or above == "smart-app.example"
+        parent = name.partition(".")[2]
+        return name in served or f"*.{parent}" in served or parent == "smart-app.example"
 
     chosen = choose(CertificateIndex(ids), case["sni"], "smart-app.example", is_served, NOW)
     assert (ids[chosen] if chosen else "unrecognized_name") == case["want"]
 
 
-def test_one_certificate_comes_and_goes() -> None:
+def test_adding_and_removing_a_certificate() -> None:
     """9.8: shared names fall back to the remaining certificates."""
     older, newer = (Certificate(frozenset(("a.test", "b.test")), 0, end) for end in (10, 20))
     index = CertificateIndex([older])
@@ -90,35 +90,35 @@ def test_one_certificate_comes_and_goes() -> None:
     [(b"\xa0\x03\2\1\2", b"\xa0\x03\2\1\5"), (b"\x55\x1d\x25", b"\x55\x1d\x11")],
     ids=["a version that there is not", "an extension twice"],
 )
-def test_a_spoilt_certificate_is_refused(part: bytes, other: bytes) -> None:
+def test_corrupt_certificate_is_rejected(part: bytes, other: bytes) -> None:
     """9.7: files and shared state may contain arbitrary data."""
-    chain, key = AUTHORITY.sign(["a.example.com"], NOW)
+    chain, key = TEST_CA.sign(["a.example.com"], NOW)
     der = ssl.PEM_cert_to_DER_cert(chain.decode())
     assert part in der
     with pytest.raises(CertificateRefused) as refused:
-        read(ssl.DER_cert_to_PEM_cert(der.replace(part, other)).encode(), key, NOW)
-    assert refused.value.fault is CertificateFault.UNREADABLE
+        load_certificate(ssl.DER_cert_to_PEM_cert(der.replace(part, other)).encode(), key, NOW)
+    assert refused.value.reason is RejectionReason.UNREADABLE
 
 
 @pytest.mark.parametrize("number", ["d", "dmp1", "dmq1", "iqmp"])
 def test_a_damaged_rsa_key_is_refused(number: str) -> None:
     """9.7: the check skips primality tests, which would block the gateway for a second."""
-    own = rsa.generate_private_key(65_537, 1_024).private_numbers()
-    numbers = {name: getattr(own, name) for name in ("p", "q", "d", "dmp1", "dmq1", "iqmp")}
+    private_numbers = rsa.generate_private_key(65_537, 1_024).private_numbers()
+    numbers = {name: getattr(private_numbers, name) for name in ("p", "q", "d", "dmp1", "dmq1", "iqmp")}
     numbers[number] ^= 1 << 40
-    damaged = rsa.RSAPrivateNumbers(**numbers, public_numbers=own.public_numbers).private_key(
+    damaged = rsa.RSAPrivateNumbers(**numbers, public_numbers=private_numbers.public_numbers).private_key(
         unsafe_skip_rsa_key_validation=True
     )
-    chain, _ = AUTHORITY.sign(["a.example.com"], NOW)
+    chain, _ = TEST_CA.sign(["a.example.com"], NOW)
     with pytest.raises(CertificateRefused, match="RSA private key is corrupt"):
-        read(chain, pem_of(damaged), NOW)
+        load_certificate(chain, key_to_pem(damaged), NOW)
 
 
-def test_the_root_of_an_authority_is_the_one_that_its_key_made() -> None:
+def test_ca_root_must_match_its_key() -> None:
     """9.1, 9.4: write access to the state is not enough to replace the root."""
-    other = new_authority("Other", "com", NOW)
-    assert read_authority(AUTHORITY.root + other.root, AUTHORITY.key) == AUTHORITY
-    der = ssl.PEM_cert_to_DER_cert(AUTHORITY.root.decode()).replace(b"example.com", b"example.net")
+    other = new_local_ca("Other", "com", NOW)
+    assert load_local_ca(TEST_CA.root + other.root, TEST_CA.key) == TEST_CA
+    der = ssl.PEM_cert_to_DER_cert(TEST_CA.root.decode()).replace(b"example.com", b"example.net")
     for root in (other.root, ssl.DER_cert_to_PEM_cert(der).encode(), b"none"):
         with pytest.raises(ValueError, match=r"\w"):
-            read_authority(root, AUTHORITY.key)
+            load_local_ca(root, TEST_CA.key)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw.cli.installation import clusters_rows, warnings
+from smartgw.cli.installation import cluster_rows, warnings
 
 
 @pytest.mark.parametrize(
@@ -28,6 +28,6 @@ def test_gateways_of_a_cluster(
     ]
     clusters = [{"id": "east", "state": "active", "addresses": addresses}]
     overview = {"connected": connected, "clusters": clusters, "gateways": gateways}
-    assert [row[2] for row in clusters_rows(overview, ())] == [cell]
+    assert [row[2] for row in cluster_rows(overview, ())] == [cell]
     text = " ".join(warnings(overview))
     assert warning in text if warning else not text

@@ -7,36 +7,36 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw.cli.parser import COMMON, Parser
+from smartgw.cli.parser import COMMON_OPTIONS, Parser
 from smartgw.commands import main
 
 
-def helps(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
+def help_texts(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
     """Yield the help text of a parser and all of its subcommands."""
     yield parser.prog, parser.format_help()
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            for below in action.choices.values():
-                yield from helps(below)
+            for subparser in action.choices.values():
+                yield from help_texts(subparser)
 
 
 @pytest.mark.parametrize("name", main.COMMANDS)
-def test_help_fits_and_begins_with_a_commands_own(
+def test_help_fits_and_lists_specific_options_first(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """12.4: help fits 80 columns, and common options come last."""
     monkeypatch.setenv("COLUMNS", "200")
-    for prog, text in helps(main._parser(name)):
+    for prog, text in help_texts(main._parser(name)):
         assert max(map(len, text.splitlines())) <= 80, prog
-        own, _, common = text.partition("\ncommon options:\n")
-        for part in (own.partition("\noptions:\n")[2], common):
+        specific, _, common = text.partition("\ncommon options:\n")
+        for part in (specific.partition("\noptions:\n")[2], common):
             flags = [line.split()[0] for line in part.splitlines() if line.startswith("  -")]
-            shared = [flag for flag in flags if flag.rstrip(",") in (*COMMON, "-h")]
+            shared = [flag for flag in flags if flag.rstrip(",") in (*COMMON_OPTIONS, "-h")]
             assert shared == (flags if part is common else []), prog
         usage = text.partition("\n\n")[0]
-        places = [usage.find(f"[{flag}") for flag in ("--endpoint", "--json", "-h")]
+        positions = [usage.find(f"[{flag}") for flag in ("--endpoint", "--json", "-h")]
         assert usage.rfind("[--") == max(usage.find("[--json"), usage.find("[--version")), prog
-        assert places == sorted(places), prog
+        assert positions == sorted(positions), prog
 
 
 def test_examples_can_be_copied() -> None:
@@ -62,7 +62,7 @@ def test_examples_can_be_copied() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "expected"),
     [
         ("statsu", "unknown command statsu; did you mean status?"),
         ("Hosts", "unknown command Hosts; did you mean hosts?"),
@@ -79,12 +79,12 @@ def test_examples_can_be_copied() -> None:
         ("hosts show shop-1 shop-2", "unrecognized arguments: shop-2"),
     ],
 )
-def test_what_is_mistyped(words: str, said: str) -> None:
+def test_typos_get_a_suggestion(words: str, expected: str) -> None:
     """12.4: the closest match is suggested, and usage errors exit with 2."""
     error = io.StringIO()
-    with pytest.raises(SystemExit) as ended, contextlib.redirect_stderr(error):
+    with pytest.raises(SystemExit) as exc_info, contextlib.redirect_stderr(error):
         main.main(words.split())
-    assert ended.value.code == 2
-    usage, _, told = error.getvalue().rpartition("\nsmartgw")
+    assert exc_info.value.code == 2
+    usage, _, message = error.getvalue().rpartition("\nsmartgw")
     assert usage.startswith("usage: smartgw")
-    assert told.endswith(f"{said}\n")
+    assert message.endswith(f"{expected}\n")

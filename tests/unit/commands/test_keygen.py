@@ -25,7 +25,7 @@ def test_makes_a_private_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     assert path.read_text().strip().partition(":")[2] not in out
 
 
-def test_the_key_of_a_vault_is_ready_to_name(
+def test_encryption_key_prints_a_config_snippet(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """9.4, 12.4: encryption key prints a config snippet."""
@@ -45,16 +45,16 @@ def test_makes_the_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o750
 
 
-@pytest.mark.parametrize("below", ["", "folder/"])
+@pytest.mark.parametrize("subpath", ["", "folder/"])
 def test_a_folder_that_cannot_be_made(
-    tmp_path: Path, below: str, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, subpath: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: a file in place of the directory produces a one-line error and exit code 1."""
     (tmp_path / "file").touch()
-    assert main.main(["keypairs", "create", f"{tmp_path}/file/{below}host.seed"]) == 1
-    told = capsys.readouterr().err
-    assert "cannot create the directory" in told
-    assert told.count("\n") == 1
+    assert main.main(["keypairs", "create", f"{tmp_path}/file/{subpath}host.seed"]) == 1
+    stderr = capsys.readouterr().err
+    assert "cannot create the directory" in stderr
+    assert stderr.count("\n") == 1
 
 
 def test_never_overwrites(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -80,7 +80,7 @@ def test_enrollment_entry_is_ready_to_paste(
     assert found.key == keyfile.load(path).public_key
 
 
-def test_the_key_of_a_cluster_is_told_where_it_goes(
+def test_cluster_key_prints_config_snippets(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: the output is valid gateway and cluster list configuration."""
@@ -97,39 +97,39 @@ def test_the_key_of_a_cluster_is_told_where_it_goes(
 
 
 @pytest.mark.parametrize(
-    ("given", "told"),
+    ("arguments", "expected"),
     [
         ([], ["smartgw enrollments create ID --app APP --key ", "a.seed --cluster ID\n"]),
         (["--host", "h"], ["keypairs show` and add --app APP and --cluster ID."]),
         (["--app", "a", "--cluster", "c"], ["keypairs show` and add --host ID."]),
     ],
 )
-def test_the_hint_is_for_what_is_made(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], given: list[str], told: list[str]
+def test_hint_matches_the_key_type(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], expected: list[str]
 ) -> None:
     """12.4: the hint names missing options, or lists the choices if none are given."""
-    assert main.main(["keypairs", "create", str(tmp_path / "a.seed"), *given]) == 0
+    assert main.main(["keypairs", "create", str(tmp_path / "a.seed"), *arguments]) == 0
     printed = capsys.readouterr().out
-    assert [text in printed for text in told] == [True] * len(told)
+    assert [text in printed for text in expected] == [True] * len(expected)
 
 
 def test_json_and_show(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """12.4: --json everywhere; `show` prints an existing file's public key again."""
     path = tmp_path / "host.seed"
     assert main.main(["keypairs", "create", "--json", str(path)]) == 0
-    made = json.loads(capsys.readouterr().out)
+    created = json.loads(capsys.readouterr().out)
     assert main.main(["keypairs", "show", "--json", str(path)]) == 0
-    assert json.loads(capsys.readouterr().out) == made
-    assert made["public_key"] == keyfile.load(path).public_key.text
+    assert json.loads(capsys.readouterr().out) == created
+    assert created["public_key"] == keyfile.load(path).public_key.text
 
 
 @pytest.mark.parametrize("option", [("--host", "a.b"), ("--cluster", ">"), ("--app", "a\nb")])
-def test_wrong_ids_make_no_key(
+def test_invalid_ids_create_no_key(
     tmp_path: Path, option: tuple[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: a usage error exits with 2 and leaves no file behind."""
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exc_info:
         main.main(["keypairs", "create", str(tmp_path / "host.seed"), *option])
-    assert ended.value.code == 2
+    assert exc_info.value.code == 2
     assert option[0] in capsys.readouterr().err
     assert not list(tmp_path.iterdir())

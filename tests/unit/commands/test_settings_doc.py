@@ -19,12 +19,12 @@ def test_every_setting_is_described() -> None:
     for field in settings_model().model_fields.values():
         kind = field.annotation
         inner = kind if isinstance(kind, type) and issubclass(kind, Section) else None
-        for each in inner.model_fields.values() if inner else (field,):
-            assert each.description
-            assert each.description in shown
+        for setting in inner.model_fields.values() if inner else (field,):
+            assert setting.description
+            assert setting.description in shown
 
 
-def test_the_shortest_file_is_right() -> None:
+def test_minimal_example_is_valid() -> None:
     """11.5: the example at the top of the page is a valid configuration."""
     example = page().partition("```toml\n")[2].partition("```")[0]
     assert settings_model().model_validate(tomllib.loads(example)).cluster == "eu-1"

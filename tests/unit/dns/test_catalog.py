@@ -19,17 +19,17 @@ def test_the_longest_zone_answers() -> None:
         assert (found.origin if found else b"") == (wire(origin) if origin else b"")
 
 
-def test_zones_come_and_go() -> None:
+def test_adding_and_removing_zones() -> None:
     """8: A catalog is immutable, so a change returns a new one."""
-    one = Catalog.of([ZONES["z."], ZONES["a.z."]])
-    two = one.changed(gone=[wire("a.z.")])
-    assert ask("x.a.z. A", *one) == "NXDOMAIN | AA | ^a.z. SOA 60"
-    assert ask("x.a.z. A", *two) == "NXDOMAIN | AA | ^z. SOA 60"
-    assert one.zones.size == 2
-    assert two.changed(gone=[wire("nobody."), wire("z.")]).lookup(dns.name.root, 1).rcode == 5
+    original = Catalog.of([ZONES["z."], ZONES["a.z."]])
+    updated = original.changed(removed=[wire("a.z.")])
+    assert ask("x.a.z. A", *original) == "NXDOMAIN | AA | ^a.z. SOA 60"
+    assert ask("x.a.z. A", *updated) == "NXDOMAIN | AA | ^z. SOA 60"
+    assert original.zones.size == 2
+    assert updated.changed(removed=[wire("nobody."), wire("z.")]).lookup(dns.name.root, 1).rcode == 5
 
 
-def test_the_root_is_a_zone_like_any() -> None:
+def test_root_zone_matches_every_name() -> None:
     """8.3: root zone matches every name."""
     root = zone("", ".")
     assert ask("x.y. A", root) == "NXDOMAIN | AA | ^. SOA 60"

@@ -8,7 +8,7 @@ from smartgw_dns.zones import edits
 from smartgw_dns.zones.edits import (
     Change,
     EditRefused,
-    Why,
+    ZoneRule,
     build,
     difference,
     edit,
@@ -46,55 +46,55 @@ def test_a_change_makes_a_new_version() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "rrset", "why"),
+    ("name", "rrset", "reason"),
     [
-        ("a.z.", ALIAS, Why.CNAME_AND_OTHER_DATA),
-        ("c.z.", ADDRESS, Why.CNAME_AND_OTHER_DATA),
-        ("z.", ALIAS, Why.CNAME_AND_OTHER_DATA),
-        ("c.z.", RRset(CNAME, 300, (wire("x."), wire("y."))), Why.SEVERAL),
-        ("d.z.", RRset(39, 300, (wire("x."), wire("y."))), Why.SEVERAL),
-        ("d.z.", SERVER, Why.DNAME_AND_NS),
-        ("s.z.", DNAME, Why.DNAME_AND_NS),
-        ("a.z.", RRset(6, 300, (b"\0\0" + bytes(20),)), Why.SOA_ELSEWHERE),
-        ("n.z.", RRset(47, 300, (b"\0\0\1\x40", b"\0\0\1\x20")), Why.SEVERAL),
-        ("z.", RRset(6, 300, (b"\0\0" + bytes(20), b"\0\0" + bytes(19) + b"\1")), Why.SEVERAL),
-        ("other.", ADDRESS, Why.OUT_OF_ZONE),
-        ("az.", ADDRESS, Why.OUT_OF_ZONE),
-        ("a.z.", RRset(TXT, 300, (b"\xff" * 256,) * 240), Why.TOO_LARGE),
+        ("a.z.", ALIAS, ZoneRule.CNAME_AND_OTHER_DATA),
+        ("c.z.", ADDRESS, ZoneRule.CNAME_AND_OTHER_DATA),
+        ("z.", ALIAS, ZoneRule.CNAME_AND_OTHER_DATA),
+        ("c.z.", RRset(CNAME, 300, (wire("x."), wire("y."))), ZoneRule.SEVERAL),
+        ("d.z.", RRset(39, 300, (wire("x."), wire("y."))), ZoneRule.SEVERAL),
+        ("d.z.", SERVER, ZoneRule.DNAME_AND_NS),
+        ("s.z.", DNAME, ZoneRule.DNAME_AND_NS),
+        ("a.z.", RRset(6, 300, (b"\0\0" + bytes(20),)), ZoneRule.SOA_ELSEWHERE),
+        ("n.z.", RRset(47, 300, (b"\0\0\1\x40", b"\0\0\1\x20")), ZoneRule.SEVERAL),
+        ("z.", RRset(6, 300, (b"\0\0" + bytes(20), b"\0\0" + bytes(19) + b"\1")), ZoneRule.SEVERAL),
+        ("other.", ADDRESS, ZoneRule.OUT_OF_ZONE),
+        ("az.", ADDRESS, ZoneRule.OUT_OF_ZONE),
+        ("a.z.", RRset(TXT, 300, (b"\xff" * 256,) * 240), ZoneRule.TOO_LARGE),
     ],
 )
-def test_a_change_that_breaks_a_rule_is_refused(name: str, rrset: RRset, why: Why) -> None:
+def test_a_change_that_breaks_a_rule_is_refused(name: str, rrset: RRset, reason: ZoneRule) -> None:
     """8.6: CNAME conflicts, out-of-zone names and oversized record sets are rejected."""
     before = zone("a A 192.0.2.1\nc CNAME y.\nd DNAME y.\ns NS y.\n")
     with pytest.raises(EditRefused) as refused:
         edit(before, [Change(wire(name), rrset.rdtype, rrset)])
-    assert (refused.value.why, refused.value.owner) == (why, wire(name))
+    assert (refused.value.rule, refused.value.owner) == (reason, wire(name))
     assert str(refused.value).startswith(name)
 
 
-@pytest.mark.parametrize(("rdtype", "why"), [(6, Why.SOA_MISSING), (2, Why.NS_MISSING)])
-def test_an_apex_keeps_what_makes_it_one(rdtype: int, why: Why) -> None:
+@pytest.mark.parametrize(("rdtype", "reason"), [(6, ZoneRule.SOA_MISSING), (2, ZoneRule.NS_MISSING)])
+def test_apex_keeps_its_soa_and_ns_records(rdtype: int, reason: ZoneRule) -> None:
     """8.6: apex keeps its SOA and NS records."""
     with pytest.raises(EditRefused) as refused:
         edit(zone(""), [Change(wire("z."), rdtype, None)])
-    assert refused.value.why is why
+    assert refused.value.rule is reason
 
 
 def test_the_names_of_a_zone_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.6: empty non-terminals count toward the limit because they also use memory."""
-    monkeypatch.setattr(edits, "MOST_NAMES", 20)
+    monkeypatch.setattr(edits, "MAX_ZONE_NAMES", 20)
     before = zone("a.b.c.d.e.f.g.h A 192.0.2.1\n")
     assert before.entries.size == 9
     deep = Change(wire("a.b.c.d.e.f.g.h.i.z."), A, ADDRESS)
     after = edit(before, [deep])
     deeper = Change(wire("a.b.c.d.e.f.g.h.j.z."), A, ADDRESS)
-    for some in ([deeper], [deeper, *(Change(wire(f"n{n}.z."), A, ADDRESS) for n in range(20))]):
+    for changes in ([deeper], [deeper, *(Change(wire(f"n{n}.z."), A, ADDRESS) for n in range(20))]):
         with pytest.raises(EditRefused) as refused:
-            edit(after, some)
-        assert refused.value.why is Why.ZONE_TOO_LARGE
+            edit(after, changes)
+        assert refused.value.rule is ZoneRule.ZONE_TOO_LARGE
 
 
-def test_several_changes_are_one() -> None:
+def test_changes_are_validated_together() -> None:
     """8.6: A single write can replace an address with a CNAME."""
     before = zone("a A 192.0.2.1\n")
     after = edit(before, [Change(wire("a.z."), CNAME, ALIAS), Change(wire("a.z."), A, None)])
@@ -102,13 +102,13 @@ def test_several_changes_are_one() -> None:
     assert [c.rdtype for c in difference(before, after)] == [6, A, CNAME]
 
 
-def test_dnssec_data_stand_beside_a_cname() -> None:
+def test_dnssec_records_can_coexist_with_a_cname() -> None:
     """8.6: RRSIG and NSEC are exempt (RFC 4034 2.5)."""
     after = zone("c CNAME y.\nc NSEC d.z. CNAME\n")
     assert after.records == 4
 
 
-def test_what_changes_nothing_is_no_version() -> None:
+def test_no_op_edit_keeps_the_version() -> None:
     """8.6: The serial increases only when something changes."""
     before = zone("a A 192.0.2.1\n")
     assert edit(before, [Change(wire("a.z."), A, ADDRESS)]) is before
@@ -120,7 +120,7 @@ def test_what_changes_nothing_is_no_version() -> None:
     ("given_serial", "serial"),
     [(1, 2), (5, 5), (2**31, 2**31), (2**31 + 1, 2), (0, 2)],
 )
-def test_a_serial_that_is_sent_counts_if_it_is_higher(given_serial: int, serial: int) -> None:
+def test_supplied_serial_is_used_if_higher(given_serial: int, serial: int) -> None:
     """8.6: The serial increases (RFC 1982) even when the write includes an SOA."""
     before = zone("")
     soa = edit_serial(before, given_serial).apex.get(6)
@@ -144,7 +144,7 @@ def test_serials_are_ordered_as_rfc_1982_says(serial: int, added: int) -> None:
     assert is_higher((serial + added) % 2**32, serial) == (added > 0)
 
 
-def test_the_case_of_a_name_is_that_of_its_oldest_records() -> None:
+def test_name_keeps_its_original_case() -> None:
     """8.3: name keeps its original case."""
     before = zone("MiXed A 192.0.2.1\n")
     after = edit(before, [Change(wire("mixed.z."), TXT, RRset(TXT, 1, (b"\x01a",)))])
@@ -154,12 +154,12 @@ def test_the_case_of_a_name_is_that_of_its_oldest_records() -> None:
 
 
 @given(zones(), st.lists(changes(), max_size=8))
-def test_a_zone_is_the_same_however_it_came_about(before: Zone, edits: list[Change]) -> None:
+def test_incremental_edits_match_a_full_build(before: Zone, edits: list[Change]) -> None:
     """8: incremental edits match a full build."""
     after = before
     for change in edits:
         after = changed(after, change)
-    again = build(
+    rebuilt = build(
         ORIGIN,
         [
             Change(entry.owner, rrset.rdtype, rrset)
@@ -168,8 +168,8 @@ def test_a_zone_is_the_same_however_it_came_about(before: Zone, edits: list[Chan
         ],
     )
     shape = {key: (e.rrsets, e.children) for key, e in after.entries.items()}
-    assert {key: (e.rrsets, e.children) for key, e in again.entries.items()} == shape
-    assert again.records == after.records
+    assert {key: (e.rrsets, e.children) for key, e in rebuilt.entries.items()} == shape
+    assert rebuilt.records == after.records
     for key, entry in after.entries.items():
         below = sum(parent(other) == key for other, _ in after.entries.items() if other != ORIGIN)
         assert entry.children == below
@@ -177,10 +177,10 @@ def test_a_zone_is_the_same_however_it_came_about(before: Zone, edits: list[Chan
 
 
 @given(zones(), zones())
-def test_a_difference_leads_from_one_zone_to_the_other(old: Zone, new: Zone) -> None:
+def test_diff_transforms_one_zone_into_another(old: Zone, new: Zone) -> None:
     """8.6: A full zone import applies only the differences."""
-    made = edit(old, difference(old, new))
-    assert [c for c in difference(made, new) if c.rdtype != 6] == []
+    edited = edit(old, difference(old, new))
+    assert [c for c in difference(edited, new) if c.rdtype != 6] == []
 
 
 @given(zones(), NAMES)

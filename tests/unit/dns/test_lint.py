@@ -25,7 +25,7 @@ from tests.support.dns.zones import zone, zones
         ("@ NS ns\n", ["z. no_address"]),
     ],
 )
-def test_what_is_likely_not_meant_is_advised(text: str, wanted: list[str]) -> None:
+def test_likely_mistakes_are_reported(text: str, wanted: list[str]) -> None:
     """8.6: An import warns about loops, occluded names and missing glue."""
     found = list(lint(zone(text)))
     assert [f"{text_of(f.name)} {f.advice.value}" for f in found] == wanted
@@ -33,6 +33,6 @@ def test_what_is_likely_not_meant_is_advised(text: str, wanted: list[str]) -> No
 
 
 @given(zones())
-def test_any_zone_can_be_advised_on(zone: Zone) -> None:
+def test_lint_accepts_any_zone(zone: Zone) -> None:
     """8.6: lint accepts any zone."""
     assert all(zone.entries.get(found.name.lower()) for found in lint(zone))

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_dns.zones.catalog import MOST_STEPS, Catalog
-from smartgw_dns.zones.zone import ASTERISK, CNAME, DNAME, NS, Fit, Zone, parent, starts
+from smartgw_dns.zones.catalog import MAX_ALIAS_STEPS, Catalog
+from smartgw_dns.zones.zone import ASTERISK, CNAME, DNAME, NS, MatchKind, Zone, parent, label_offsets
 from tests.support.dns.reported_cases import REPORTS, SOA
 from tests.support.dns.zones import NAMES, TYPES, ask, look, wire, zone, zones
 
@@ -38,7 +38,7 @@ def test_a_chain_goes_through_all_our_zones() -> None:
     assert ask("a.z. A", z) == "NOERROR | AA | a.z. CNAME a.y."
 
 
-def test_parent_and_child_are_both_ours() -> None:
+def test_parent_and_child_zones_are_both_hosted() -> None:
     """8.3: The child answers, except for DS queries at its apex."""
     parent_, child = zone("c NS ns.elsewhere.\nc A 192.0.2.9\n"), zone("@ A 192.0.2.1\n", "c.z.")
     assert ask("c.z. A", parent_, child) == "NOERROR | AA | c.z. A 192.0.2.1"
@@ -47,7 +47,7 @@ def test_parent_and_child_are_both_ours() -> None:
     assert ask("x.c.z. DS", parent_, child) == "NXDOMAIN | AA | ^c.z. SOA 60"
 
 
-def test_nothing_is_said_of_a_zone_that_cannot_be_read() -> None:
+def test_unreadable_zone_gives_no_answer() -> None:
     """11.2: an unreadable zone never produces NXDOMAIN or another zone's data."""
     found = zone("* A 192.0.2.1\na CNAME x.u\n"), Zone.unknown(wire("u.z."))
     for question in ("u.z. SOA", "x.u.z. A", "u.z. ANY"):
@@ -58,11 +58,11 @@ def test_nothing_is_said_of_a_zone_that_cannot_be_read() -> None:
     assert ask("a.z. A", *found) == "NOERROR | AA | a.z. CNAME x.u.z."
 
 
-def test_a_chain_ends_after_some_steps() -> None:
+def test_chain_length_is_bounded() -> None:
     """8.3: A resolver continues from the end of a truncated chain."""
     long = zone("".join(f"c{n} CNAME c{n + 1}\n" for n in range(99)))
     answer = look("c0.z. A", long)
-    assert (answer.rcode, len(answer.answer), answer.authority) == (0, MOST_STEPS + 1, ())
+    assert (answer.rcode, len(answer.answer), answer.authority) == (0, MAX_ALIAS_STEPS + 1, ())
 
 
 def test_a_name_that_grows_too_long() -> None:
@@ -83,7 +83,7 @@ def test_the_ttl_of_a_negative_answer() -> None:
     assert look("x.z. A", zone("")).authority[0].rrset.rdatas == low.rdatas
 
 
-def test_glue_that_cannot_be_found_elsewhere_comes_first() -> None:
+def test_in_domain_glue_comes_first() -> None:
     """8.3: In-domain glue must fit in a referral, or TC must be set."""
     text = "s NS t.z.\ns NS a.s\nt A 192.0.2.1\na.s A 192.0.2.2\na.s AAAA 2001:db8::2\n"
     answer = look("x.s.z. A", zone(text))
@@ -91,13 +91,13 @@ def test_glue_that_cannot_be_found_elsewhere_comes_first() -> None:
     assert [owned.owner for owned in answer.additional] == [*[wire("a.s.z.")] * 2, wire("t.z.")]
 
 
-def test_an_answer_tells_what_served_it() -> None:
+def test_answer_records_its_lookup_steps() -> None:
     """8: Lookup, signing and caching are separable: each step names the zone and the entry."""
     found = zone("* CNAME a\na A 192.0.2.1\n")
     steps = look("X.z. A", found).steps
     assert [(s.name, s.place.fit, s.place.key) for s in steps] == [
-        (wire("X.z."), Fit.WILDCARD, wire("*.z.")),
-        (wire("a.z."), Fit.EXACT, wire("a.z.")),
+        (wire("X.z."), MatchKind.WILDCARD, wire("*.z.")),
+        (wire("a.z."), MatchKind.EXACT, wire("a.z.")),
     ]
     assert all(step.zone is found for step in steps)
 
@@ -110,49 +110,49 @@ def test_a_positive_answer_names_the_servers_of_its_zone() -> None:
     assert look("z. NS", zone("")).authority == ()
 
 
-def plain_place(zone: Zone, key: bytes) -> tuple[Fit, bytes]:
+def reference_match(zone: Zone, key: bytes) -> tuple[MatchKind, bytes]:
     """Match a name by linear search, following RFC 4592 and RFC 1034 literally."""
     owners = {owner: entry for owner, entry in zone.entries.items() if entry.rrsets}
-    above = [key[at:] for at in starts(key)[::-1]]
+    ancestors = [key[at:] for at in label_offsets(key)[::-1]]
 
     def exists(name: bytes) -> bool:
         return any(owner == name or owner.endswith(name) for owner in owners)
 
-    for name in above:
+    for name in ancestors:
         entry = owners.get(name)
         if entry and name != zone.origin and entry.get(NS):
-            return Fit.CUT, name
+            return MatchKind.CUT, name
         if entry and name != key and entry.get(DNAME):
-            return Fit.DNAME, name
+            return MatchKind.DNAME, name
     if exists(key):
-        return Fit.EXACT, key
+        return MatchKind.EXACT, key
     encloser = parent(key)
     while not exists(encloser):
         encloser = parent(encloser)
     if exists(ASTERISK + encloser):
-        return Fit.WILDCARD, ASTERISK + encloser
-    return Fit.MISSING, encloser
+        return MatchKind.WILDCARD, ASTERISK + encloser
+    return MatchKind.MISSING, encloser
 
 
 @given(zones(), NAMES)
-def test_a_place_is_what_the_definitions_say(zone: Zone, name: bytes) -> None:
+def test_matching_agrees_with_the_rfc_definitions(zone: Zone, name: bytes) -> None:
     """8.3: Wildcards and empty non-terminals (RFC 4592), and never the occluded data."""
-    place = zone.place(name.lower())
-    assert (place.fit, place.key) == plain_place(zone, name.lower())
-    assert zone.entries.get(place.key) is place.entry
+    match = zone.match(name.lower())
+    assert (match.fit, match.key) == reference_match(zone, name.lower())
+    assert zone.entries.get(match.key) is match.entry
 
 
 @given(zones(), NAMES, TYPES | st.just(255))
-def test_an_answer_is_whole_and_bounded(zone: Zone, name: bytes, rdtype: int) -> None:
+def test_answer_is_complete_and_bounded(zone: Zone, name: bytes, rdtype: int) -> None:
     """8.3: Lookups terminate, repeat no RRset and add an SOA if negative."""
     answer = Catalog.of([zone]).lookup_wire(name, rdtype)
-    assert len(answer.steps) <= MOST_STEPS + 1
+    assert len(answer.steps) <= MAX_ALIAS_STEPS + 1
     kinds = {owned.rrset.rdtype for owned in answer.authority}
     last = answer.steps[-1].place
     if answer.rcode == 3 or (not answer.answer and answer.authoritative):
         assert kinds == {6}
     if not answer.authoritative:
-        assert (last.fit, kinds, answer.answer) == (Fit.CUT, {2}, ())
+        assert (last.fit, kinds, answer.answer) == (MatchKind.CUT, {2}, ())
     everything = [*answer.answer, *answer.authority, *answer.additional]
     shown = [(owned.owner.lower(), owned.rrset.rdtype) for owned in everything]
     assert len(set(shown)) == len(shown)

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns.zones import master
-from smartgw_dns.zones.edits import MOST_TYPES, Change, EditRefused, Why, build, difference
-from smartgw_dns.zones.master import MOST_GENERATED, MasterRefused, rdata_text
+from smartgw_dns.zones.edits import MAX_TYPES_PER_NAME, Change, EditRefused, ZoneRule, build, difference
+from smartgw_dns.zones.master import MAX_GENERATED_RECORDS, MasterRefused, rdata_text
 from smartgw_dns.zones.zone import RRset, Zone
 from tests.support.dns.zones import ORIGIN, apex, wire, zones
 
@@ -24,14 +24,14 @@ def read(text: str) -> Zone:
     return master.read(text, ORIGIN)
 
 
-def written(text: str) -> list[str]:
+def exported_lines(text: str) -> list[str]:
     """Return the exported lines of a zone, without the header."""
     return "".join(master.write(read(HEAD + text))).splitlines()[3:]
 
 
-def test_a_line_takes_over_what_it_does_not_say() -> None:
+def test_omitted_fields_are_inherited() -> None:
     """8.6: Owners, origins and TTLs carry over between lines (RFC 1035)."""
-    assert written(
+    assert exported_lines(
         "$TTL 1h\n"
         "a A 192.0.2.1\n"
         "  300 IN A 192.0.2.2\n"
@@ -51,13 +51,13 @@ def test_a_line_takes_over_what_it_does_not_say() -> None:
     ]
 
 
-def test_a_ttl_is_the_last_one_where_there_is_no_default() -> None:
+def test_ttl_defaults_to_the_previous_record() -> None:
     """8.6: A missing TTL comes from $TTL (RFC 2308 4) or the previous record (RFC 1035 5.1)."""
     text = "@ SOA ns root 1 2 3 4 5\n@ NS ns\na 7 A 192.0.2.1\nb A 192.0.2.2\n"
     assert [line.split()[1] for line in master.write(read(text))][1:] == ["5", "5", "7", "7"]
 
 
-def test_the_zone_is_that_of_the_soa_unless_it_is_said() -> None:
+def test_origin_defaults_to_the_soa_owner() -> None:
     """8.6: An import into an existing zone is checked against its origin."""
     assert master.read("$ORIGIN y.\n" + HEAD).origin == wire("y.")
     with pytest.raises(MasterRefused, match=r"line 1: the first record is not the SOA"):
@@ -66,14 +66,14 @@ def test_the_zone_is_that_of_the_soa_unless_it_is_said() -> None:
         master.read(HEAD)
 
 
-def test_an_answer_of_dig_axfr_is_a_master_file() -> None:
+def test_dig_axfr_output_can_be_imported() -> None:
     """8.6: The repeated SOA at the end of a transfer is not a duplicate."""
     text = "z. 60 IN SOA ns.z. root.z. 1 2 3 4 5\nz. 60 IN NS ns.z.\n"
     assert master.read(text + text.splitlines()[0] + "\n").records == 2
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "words"),
+    ("text", "line", "pattern"),
     [
         (
             "a CNAME b\na A 192.0.2.1\n",
@@ -125,7 +125,7 @@ def test_an_answer_of_dig_axfr_is_a_master_file() -> None:
         (f"{'a' * 64} A 192.0.2.1\n", 3, "> 63|long"),
         ("m\u00fcnchen A 192.0.2.1\n", 3, "is not ASCII; write its A-label"),
         ("a CNAME m\u00fcnchen\n", 3, "is not ASCII; write its A-label"),
-        ("$GENERATE 0-65536 a$ A 192.0.2.1\n", 3, f"more than {MOST_GENERATED} records"),
+        ("$GENERATE 0-65536 a$ A 192.0.2.1\n", 3, f"more than {MAX_GENERATED_RECORDS} records"),
         (f"$GENERATE 1-2 a TXT {'a' * 300_001}\n", 3, "more than 300000 characters"),
         (f"a A 192.0.2.1\nb TXT {'x ' * 70_001}\n", 4, "more than 70000 words"),
         ("$GENERATE 1-2/0 a$ A 192.0.2.1\n", 3, "no range"),
@@ -136,50 +136,50 @@ def test_an_answer_of_dig_axfr_is_a_master_file() -> None:
         ("$GENERATE 1-2 a TXT x\n$GENERATE 1-2 $.y. A 192.0.2.1\n", 4, "1.y. is not in"),
     ],
 )
-def test_a_fault_is_named_with_its_line(text: str, line: int, words: str) -> None:
+def test_errors_report_the_line_number(text: str, line: int, pattern: str) -> None:
     """8.6: errors report the line number."""
-    with pytest.raises(MasterRefused, match=f"line {line}: .*({words})") as refused:
+    with pytest.raises(MasterRefused, match=f"line {line}: .*({pattern})") as refused:
         read(HEAD + text)
     assert refused.value.line == line
 
 
-def test_what_is_generated_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_generate_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.6: $GENERATE is subject to the same record limit as a regular file."""
-    monkeypatch.setattr(master, "MOST_GENERATED", 100)
+    monkeypatch.setattr(master, "MAX_GENERATED_RECORDS", 100)
     with pytest.raises(MasterRefused, match=r"line 4: .*makes more than 100 records"):
         read(HEAD + "$GENERATE 0-60 a$ TXT x\n$GENERATE 0-60 b$ TXT x\n")
-    monkeypatch.setattr(master, "MOST_GENERATED_TEXT", 1_000)
+    monkeypatch.setattr(master, "MAX_GENERATED_CHARS", 1_000)
     with pytest.raises(MasterRefused, match=r"line 4: .*makes more than 1000 characters"):
         read(HEAD + "$GENERATE 1-9 a$ TXT x\n$GENERATE 1-9 b$ TXT ${0,127}\n")
 
 
 def test_the_types_of_a_name_are_bounded() -> None:
     """8.6: the number of types per name is limited, because each query scans them."""
-    text = "".join(f"a TYPE{number} \\# 0\n" for number in range(1_000, 1_000 + MOST_TYPES))
-    assert read(HEAD + "$TTL 5\n" + text).records == MOST_TYPES + 2
+    text = "".join(f"a TYPE{number} \\# 0\n" for number in range(1_000, 1_000 + MAX_TYPES_PER_NAME))
+    assert read(HEAD + "$TTL 5\n" + text).records == MAX_TYPES_PER_NAME + 2
     with pytest.raises(MasterRefused, match=r"line 104: a\.z\. has records of") as refused:
         read(HEAD + "$TTL 5\n" + text + "a TXT x\n")
-    assert refused.value.why is Why.TOO_MANY
+    assert refused.value.rule is ZoneRule.TOO_MANY
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "reason"),
     [
-        ("", Why.SOA_MISSING),
-        (HEAD.splitlines()[0], Why.NS_MISSING),
-        ("@ 1 NS ns\n", Why.SOA_MISSING),
+        ("", ZoneRule.SOA_MISSING),
+        (HEAD.splitlines()[0], ZoneRule.NS_MISSING),
+        ("@ 1 NS ns\n", ZoneRule.SOA_MISSING),
     ],
 )
-def test_a_file_that_lacks_something_is_refused(text: str, why: Why) -> None:
+def test_incomplete_file_is_rejected(text: str, reason: ZoneRule) -> None:
     """8.6: A missing SOA or NS record is reported without a line number."""
     with pytest.raises(MasterRefused) as refused:
         read(text)
-    assert (refused.value.line, refused.value.why) == (0, why)
+    assert (refused.value.line, refused.value.rule) == (0, reason)
 
 
 def test_generate_counts() -> None:
     """8.6: $GENERATE, with step, offset, width and base, `$$` and escapes, as BIND has it."""
-    assert written(
+    assert exported_lines(
         "$GENERATE 1-3/2 h${10,4,x} 60 A 192.0.2.$\n"
         '$GENERATE 7-7 t 60 MX "$ m${-1}"\n'
         "$GENERATE 0-0 $$x\\$\\032 60 IN CNAME h$\n"
@@ -191,20 +191,20 @@ def test_generate_counts() -> None:
     ]
 
 
-def test_an_import_has_a_bound_and_tells_how_far_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_import_is_bounded_and_reports_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     """8: import is bounded and reports progress."""
-    monkeypatch.setattr(master, "_STEP", 100)
+    monkeypatch.setattr(master, "_PROGRESS_INTERVAL", 100)
     text = HEAD + "".join(f"a{n} 60 A 192.0.2.1\n" for n in range(200))
-    seen: list[int] = []
-    assert master.read(text, ORIGIN, progress=seen.append).records == 202
-    assert seen == [100, 200]
+    progress: list[int] = []
+    assert master.read(text, ORIGIN, progress=progress.append).records == 202
+    assert progress == [100, 200]
     with pytest.raises(MasterRefused, match="line 101: the zone has more than 100 records"):
-        master.read(text, ORIGIN, most_records=100)
+        master.read(text, ORIGIN, max_records=100)
 
 
 def test_records_of_one_type_have_one_ttl() -> None:
     """8.6: All records in an RRset use the lowest TTL (RFC 2181 5.2)."""
-    assert written("a 300 A 192.0.2.1\na 60 A 192.0.2.2\na 60 A 192.0.2.1\n") == [
+    assert exported_lines("a 300 A 192.0.2.1\na 60 A 192.0.2.2\na 60 A 192.0.2.1\n") == [
         "a 60 IN A 192.0.2.1",
         "a 60 IN A 192.0.2.2",
     ]
@@ -212,7 +212,7 @@ def test_records_of_one_type_have_one_ttl() -> None:
 
 def test_a_record_that_differs_in_case_only_is_the_same() -> None:
     """8.3: Case is preserved but ignored in comparisons, including in rdata."""
-    assert written("a 60 MX 1 Mail\na 60 MX 1 mail\n") == ["a 60 IN MX 1 Mail.z."]
+    assert exported_lines("a 60 MX 1 Mail\na 60 MX 1 mail\n") == ["a 60 IN MX 1 Mail.z."]
 
 
 # ---- round trips ----
@@ -288,7 +288,7 @@ def any_records(draw: st.DrawFn) -> Change:
     labels = draw(st.lists(st.binary(min_size=1, max_size=20), min_size=1, max_size=3))
     owner = b"".join(bytes((len(label),)) + label for label in labels) + ORIGIN
     rdtype = draw(st.sampled_from(TYPES) | st.just(dns.rdatatype.RdataType.make(65_280)))
-    octets = draw(st.binary(max_size=60) | WELL_FORMED.get(int(rdtype), st.nothing()))
+    octets = draw(st.binary(max_size=60) | WELL_FORMED.get(int(rdtype), st.empty_message()))
     try:
         rdata = dns.rdata.from_wire(dns.rdataclass.IN, rdtype, octets, 0, len(octets))
         wire_form = rdata.to_wire()
@@ -308,7 +308,7 @@ WELL_FORMED = {
     16: STRINGS,
     99: STRINGS,
     13: st.tuples(st.binary(max_size=9), st.binary(max_size=9)).map(
-        lambda two: b"".join(bytes((len(part),)) + part for part in two)
+        lambda pair: b"".join(bytes((len(part),)) + part for part in pair)
     ),
     257: st.binary(max_size=40).map(lambda value: b"\0\5issue" + value),
     33: st.binary(min_size=1, max_size=63).map(
@@ -318,10 +318,10 @@ WELL_FORMED = {
 
 
 @given(st.lists(any_records(), max_size=6))
-def test_an_export_is_imported_as_the_same_zone(made: list[Change]) -> None:
+def test_an_export_is_imported_as_the_same_zone(changes: list[Change]) -> None:
     """8.6: Export re-imports to the same zone, in all types, labels and strings escaped."""
     try:
-        before = build(ORIGIN, [*apex(), *made])
+        before = build(ORIGIN, [*apex(), *changes])
     except EditRefused:
         return
     after = read("".join(master.write(before)))
@@ -338,13 +338,13 @@ def test_zones_of_all_shapes_survive_an_export(before: Zone) -> None:
 
 
 @given(st.text(st.sampled_from('a.@*\\"();$ \n\t19:#\u00fc') | st.characters(), max_size=60))
-def test_no_text_does_more_than_be_refused(text: str) -> None:
+def test_arbitrary_text_is_imported_or_rejected(text: str) -> None:
     """8.6: arbitrary text is imported or rejected."""
     with contextlib.suppress(MasterRefused):
         assert read(HEAD + text).records >= 2
 
 
-def test_rdata_that_no_text_says_is_written_in_octets() -> None:
+def test_unrepresentable_rdata_uses_the_generic_format() -> None:
     """8.6: RFC 3597 syntax is used when text would not round-trip."""
     assert rdata_text(65_280, b"\1\2") == r"\# 2 0102"
     assert rdata_text(1, b"\xc0\0\2\1") == "192.0.2.1"

@@ -18,114 +18,114 @@ from tests.support.dns.zones import changes, wire, zone
 ORIGIN = wire("z.")
 
 
-def whole(kept: Packed) -> Zone:
+def unpack(packed: Packed) -> Zone:
     """Rebuild a zone from all of its chunks."""
-    contents = (kept.lead, *kept.places.values())
-    return build(ORIGIN, [change for one in contents for change in difference(b"", one)])
+    contents = (packed.lead, *packed.shards.values())
+    return build(ORIGIN, [change for chunk in contents for change in difference(b"", chunk)])
 
 
-def content(of: Zone) -> list[tuple[bytes, object]]:
+def content(source: Zone) -> list[tuple[bytes, object]]:
     """Return all records of a zone in order, preserving the case of owner names."""
-    return [(entry.owner, entry.rrsets) for _, entry in of.sorted() if entry.rrsets]
+    return [(entry.owner, entry.rrsets) for _, entry in source.sorted() if entry.rrsets]
 
 
 ADDRESS = RRset(1, 300, (b"\xc0\0\2\1",))
 
 
 @cache
-def large(names: int) -> Zone:
+def large_zone(names: int) -> Zone:
     """Build a zone with the given number of names."""
-    made = [Change(wire(f"h{n}.z."), 1, ADDRESS) for n in range(names)]
-    return apply(zone(""), made)
+    changes = [Change(wire(f"h{n}.z."), 1, ADDRESS) for n in range(names)]
+    return apply(zone(""), changes)
 
 
-def keeper(kept: Packed) -> Callable[[int], bytes]:
+def chunk_reader(packed: Packed) -> Callable[[int], bytes]:
     """Return a function that reads a chunk by number."""
-    return lambda number: kept.places[number]
+    return lambda number: packed.shards[number]
 
 
-def merged(kept: Packed, changed: Packed) -> Packed:
+def merged(packed: Packed, changed: Packed) -> Packed:
     """Return the stored chunks after a change."""
-    if changed.count != kept.count:
+    if changed.count != packed.count:
         return changed
-    places = {**kept.places, **changed.places}
+    places = {**packed.shards, **changed.shards}
     return Packed(changed.lead, places, changed.count, changed.size)
 
 
 @given(st.lists(changes(), max_size=12))
-def test_what_is_packed_is_the_same_zone_again(writes: Sequence[Change]) -> None:
+def test_pack_round_trip(writes: Sequence[Change]) -> None:
     """8.6: a stored zone gives the same answers and preserves case."""
-    made = zone("")
+    original = zone("")
     for write in writes:
         try:
-            made = edit(made, [write])
+            original = edit(original, [write])
         except EditRefused:
             continue
-    again = whole(pack(made))
-    assert content(again) == content(made)
-    assert (again.serial, again.records) == (made.serial, made.records)
+    unpacked = unpack(pack(original))
+    assert content(unpacked) == content(original)
+    assert (unpacked.serial, unpacked.records) == (original.serial, original.records)
 
 
 @given(st.lists(changes(), min_size=1, max_size=6), st.integers(0, 1))
-def test_a_change_makes_of_the_old_bytes_those_of_the_new_zone(
+def test_changed_chunks_reproduce_the_new_zone(
     writes: Sequence[Change], spread: int
 ) -> None:
     """8.6: another gateway rebuilds the same zone from the changed chunks."""
-    before = large(2_500 if spread else 3)
-    kept = pack(before)
-    assert bool(kept.count) == bool(spread)
+    before = large_zone(2_500 if spread else 3)
+    packed = pack(before)
+    assert bool(packed.count) == bool(spread)
     try:
         after = edit(before, writes)
     except EditRefused:
         return
     touched = {write.owner.lower() for write in writes} | {ORIGIN}
-    changed = repack(kept, keeper(kept), after, touched)
-    now = merged(kept, changed)
-    assert now.size == pack(after).size == len(now.lead) + sum(map(len, now.places.values()))
-    assert content(whole(now)) == content(after)
-    assert len(changed.places) <= len(touched)
-    told = [*difference(kept.lead, changed.lead)]
-    for number, place in changed.places.items():
-        told += difference(kept.places[number], place)
-    followed = apply(before, told)
-    assert content(followed) == content(after)
-    assert (followed.serial, followed.records) == (after.serial, after.records)
+    changed = repack(packed, chunk_reader(packed), after, touched)
+    current = merged(packed, changed)
+    assert current.size == pack(after).size == len(current.lead) + sum(map(len, current.shards.values()))
+    assert content(unpack(current)) == content(after)
+    assert len(changed.shards) <= len(touched)
+    changes = [*difference(packed.lead, changed.lead)]
+    for number, chunk in changed.shards.items():
+        changes += difference(packed.shards[number], chunk)
+    replica = apply(before, changes)
+    assert content(replica) == content(after)
+    assert (replica.serial, replica.records) == (after.serial, after.records)
 
 
-def test_a_large_zone_lies_in_places_that_a_small_value_holds() -> None:
+def test_large_zone_is_split_into_small_chunks() -> None:
     """8.6: adding a record rewrites one chunk and the SOA."""
-    before = large(20_000)
-    kept = pack(before)
-    assert kept.count == 32
-    assert max(map(len, kept.places.values())) < 42_000
+    before = large_zone(20_000)
+    packed = pack(before)
+    assert packed.count == 32
+    assert max(map(len, packed.shards.values())) < 42_000
     after = edit(before, [Change(wire("new.z."), 1, ADDRESS)])
-    changed = repack(kept, keeper(kept), after, [wire("new.z."), ORIGIN])
-    assert len(changed.places) <= 2
-    assert changed.lead != kept.lead
+    changed = repack(packed, chunk_reader(packed), after, [wire("new.z."), ORIGIN])
+    assert len(changed.shards) <= 2
+    assert changed.lead != packed.lead
 
 
-def test_a_zone_that_grows_or_shrinks_is_spread_anew() -> None:
+def test_zone_is_rechunked_when_its_size_changes() -> None:
     """8.6: chunks stay small enough to write quickly."""
-    small = large(1_200)
-    kept = pack(small)
-    assert kept.count == 0
-    grown = large(2_500)
-    kept = repack(kept, keeper(kept), grown, [])
-    assert kept.count == 4
-    shrunk = repack(kept, keeper(kept), small, [wire(f"h{n}.z.") for n in range(2_500)])
+    small = large_zone(1_200)
+    packed = pack(small)
+    assert packed.count == 0
+    grown = large_zone(2_500)
+    packed = repack(packed, chunk_reader(packed), grown, [])
+    assert packed.count == 4
+    shrunk = repack(packed, chunk_reader(packed), small, [wire(f"h{n}.z.") for n in range(2_500)])
     assert (shrunk.count, shrunk.size) == (4, pack(small).size)
-    tiny = large(3)
-    gone = repack(kept, keeper(kept), tiny, [wire(f"h{n}.z.") for n in range(2_500)])
-    assert (gone.count, gone.places) == (0, {})
+    tiny = large_zone(3)
+    collapsed = repack(packed, chunk_reader(packed), tiny, [wire(f"h{n}.z.") for n in range(2_500)])
+    assert (collapsed.count, collapsed.shards) == (0, {})
 
 
-def test_an_rrset_as_large_as_they_come_is_kept() -> None:
+def test_largest_rrset_can_be_stored() -> None:
     """8.6: any RRset that fits in a response can be stored."""
     text = " ".join('"' + "x" * 250 + '"' for _ in range(250))
     made = zone(f"big TXT {text}\n")
-    kept = pack(made)
-    assert kept.count == 4
-    assert content(whole(kept)) == content(made)
+    packed = pack(made)
+    assert packed.count == 4
+    assert content(unpack(packed)) == content(made)
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_an_rrset_as_large_as_they_come_is_kept() -> None:
         *("no root", "long label", "ttl", "no record", "twice"),
     ],
 )
-def test_what_is_not_a_packed_zone_is_refused(content: bytes) -> None:
+def test_invalid_packed_data_is_rejected(content: bytes) -> None:
     """8.6: invalid packed data is rejected."""
     with pytest.raises(ValueError, match=r"\w"):
         list(difference(b"", content))
@@ -157,7 +157,7 @@ def test_what_is_not_a_packed_zone_is_refused(content: bytes) -> None:
 def test_any_bytes_are_read_or_refused(data: bytes) -> None:
     """8.6: arbitrary bytes never cause an unexpected exception."""
     try:
-        told = [zone_storage.unpack(one) for one in parts(data).values()]
+        changes = [zone_storage.unpack(chunk) for chunk in parts(data).values()]
     except ValueError:
         return
-    assert all(change.rrset for change in told)
+    assert all(change.rrset for change in changes)

@@ -11,8 +11,8 @@ from smartgw_dns.doh_json import (
     answer_json,
     difference_json,
     differences_json,
-    kept_seconds,
-    wire_kept_seconds,
+    cache_seconds,
+    wire_cache_seconds,
 )
 from smartgw_dns.respond import Responder
 from smartgw_dns.zones.catalog import Catalog
@@ -29,7 +29,7 @@ ZONE = zone(
 HEAD = {"TC": False, "RD": True, "RA": False, "AD": False, "CD": False}
 
 
-def ask(question: str) -> dict[str, Any]:
+def query_json(question: str) -> dict[str, Any]:
     """Answer `NAME TYPE` as JSON."""
     name, rdtype = question.split()
     code = int(dns.rdatatype.from_text(rdtype))
@@ -37,9 +37,9 @@ def ask(question: str) -> dict[str, Any]:
     return answer_json(wire(name), code, answer, recursion=False)
 
 
-def test_an_answer_has_the_members_that_others_give() -> None:
+def test_answer_has_the_standard_json_fields() -> None:
     """8.1: JSON as in Google's and Cloudflare's DNS over HTTPS."""
-    shown = ask("Alias.z. A")
+    shown = query_json("Alias.z. A")
     servers = shown.pop("Authority")
     assert shown == HEAD | {
         "Status": 0,
@@ -52,10 +52,10 @@ def test_an_answer_has_the_members_that_others_give() -> None:
         ],
     }
     assert servers == [{"name": "z.", "type": 2, "TTL": 600, "data": "ns.elsewhere."}]
-    assert ask("x.y.w.z. TXT")["Answer"][0]["data"] == r'"a b" "c\"d"'
+    assert query_json("x.y.w.z. TXT")["Answer"][0]["data"] == r'"a b" "c\"d"'
 
 
-def test_of_thousands_of_records_some_are_shown() -> None:
+def test_large_answer_is_truncated() -> None:
     """8.1: rendering thousands of records is too slow, so `TC` is set."""
     many = zone("".join(f'many TXT "{number}"\n' for number in range(150)))
     answer = Catalog.of([many]).lookup_wire(wire("many.z."), 16)
@@ -63,9 +63,9 @@ def test_of_thousands_of_records_some_are_shown() -> None:
     assert (shown["TC"], len(shown["Answer"]), len(shown["Authority"])) == (True, 100, 1)
 
 
-def test_a_referral_says_where_to_go_on() -> None:
+def test_referral_lists_the_name_servers() -> None:
     """8.3: AA is clear, with NS records in the authority section and glue."""
-    shown = ask("deep.sub.z. A")
+    shown = query_json("deep.sub.z. A")
     assert (shown["AA"], "Answer" in shown) == (False, False)
     assert shown["Authority"] == [{"name": "sub.z.", "type": 2, "TTL": 300, "data": "ns.sub.z."}]
     assert shown["Additional"] == [
@@ -88,29 +88,29 @@ def test_a_referral_says_where_to_go_on() -> None:
         ("elsewhere.test. A", 5, None),
     ],
 )
-def test_an_answer_may_be_kept_for_its_lowest_ttl(
+def test_cache_lifetime_is_the_lowest_ttl(
     question: str, status: int, seconds: int | None
 ) -> None:
     """8.1, 8.3: negative answers follow RFC 2308, and refusals are not cached."""
-    shown = ask(question)
-    assert (shown["Status"], kept_seconds(shown)) == (status, seconds)
+    shown = query_json(question)
+    assert (shown["Status"], cache_seconds(shown)) == (status, seconds)
     responder = Responder(bytes(32), 0, lambda: 0.0)
     responder.catalog = Catalog.of([ZONE])
     name, rdtype = question.split()
     packet = responder.tcp(dns.message.make_query(name, rdtype).to_wire(), "192.0.2.7")
     assert packet is not None
-    assert wire_kept_seconds(packet) == seconds
+    assert wire_cache_seconds(packet) == seconds
 
 
-def test_what_a_write_changes_is_told_within_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_report_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.6: the response size is limited however many records change."""
     before = zone("".join(f"* A 10.0.{n >> 8}.{n & 255}\n" for n in range(1_000)))
     written = [read_rrset(f"h{n}.z.", "TXT", 300, ["x"]) for n in range(20)]
     shadowed = compare(before, edit(before, written), written).others
     assert len(shadowed) == 40
-    told = differences_json(shadowed)
-    assert told == [difference_json(one) for one in shadowed[:5]]
-    monkeypatch.setattr(shown_module, "MOST_OCTETS", 500)
+    rendered = differences_json(shadowed)
+    assert rendered == [difference_json(entry) for entry in shadowed[:5]]
+    monkeypatch.setattr(shown_module, "MAX_REPORT_BYTES", 500)
     assert len(differences_json(shadowed)) == 1
 
 

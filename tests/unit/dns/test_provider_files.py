@@ -21,11 +21,11 @@ from tests.support.paths import DATA_DIR
 FOLDER = DATA_DIR / "dns/providers"
 ORIGIN = wire("example.org.")
 HEAD = "$ORIGIN example.org.\n@ 60 SOA ns root 1 2 3 4 5\n@ 60 NS ns\n"
-PRESENT = master.read(HEAD)
+EXISTING_ZONE = master.read(HEAD)
 ADDRESSES = (
     "A and AAAA records with the addresses that `dig {0}.example.org A {0}.example.org AAAA`"
 )
-MENDED = {
+CORRECTIONS = {
     "azure-alias": [(16, ADDRESSES.format("shop"), "shop 60 IN A 192.0.2.10")],
     "cloudflare-2017": [
         (15, "replace it with your name server", "example.org. 300 IN NS ns1.example.net.")
@@ -49,7 +49,7 @@ def read(text: str) -> Zone:
     return provider_files.read(text, ORIGIN)
 
 
-def refused(text: str) -> MasterRefused:
+def import_error(text: str) -> MasterRefused:
     """Return the error raised when importing the text."""
     with pytest.raises(MasterRefused) as caught:
         read(text)
@@ -60,23 +60,23 @@ def refused(text: str) -> MasterRefused:
 def test_the_files_of_large_providers(name: str) -> None:
     """8.6: each file imports correctly or is rejected with a fix that works."""
     lines = (FOLDER / f"{name}.txt").read_text().split("\n")
-    for line, told, written in MENDED.get(name, ()):
-        error = refused("\n".join(lines))
+    for line, message, written in CORRECTIONS.get(name, ()):
+        error = import_error("\n".join(lines))
         assert error.line == line
-        assert told in str(error)
+        assert message in str(error)
         lines[line - 1] = written
-    zone = provider_files.read("\n".join(lines), ORIGIN, PRESENT if "records" in name else None)
+    zone = provider_files.read("\n".join(lines), ORIGIN, EXISTING_ZONE if "records" in name else None)
     assert "".join(master.write(zone)).splitlines() == (
         (FOLDER / f"{name}.zone").read_text().splitlines()
     )
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("*.txt")))
-def test_a_file_says_which_zone_it_is_of(name: str) -> None:
+def test_origin_is_detected_from_the_file(name: str) -> None:
     """12.4: the SOA determines the origin, wherever it appears."""
     apex = provider_files.apex_of((FOLDER / f"{name}.txt").read_text())
-    silent = name in ("cloudflare-records", "microsoft-dns", "ovh")
-    assert (apex or "").lower() == ("" if silent else "example.org.")
+    has_no_origin = name in ("cloudflare-records", "microsoft-dns", "ovh")
+    assert (apex or "").lower() == ("" if has_no_origin else "example.org.")
 
 
 @pytest.mark.parametrize(
@@ -122,13 +122,13 @@ def test_the_owner_of_an_soa(text: str, apex: str | None) -> None:
         (r"a TXT \# 2 0161", 'a 60 IN TXT "a"'),
     ],
 )
-def test_a_record_is_read_as_it_is_meant(record: str, written: str) -> None:
+def test_record_is_parsed_as_intended(record: str, written: str) -> None:
     """8.6: trailing dots and TXT quotes are optional."""
     assert written in "".join(master.write(read(f"{HEAD}$TTL 60\n{record}\n"))).splitlines()
 
 
 @pytest.mark.parametrize(
-    ("records", "line", "told"),
+    ("records", "line", "message"),
     [
         ("a CNAME b.example.net", 5, "b.example.net.example.org., which does not exist: write"),
         ("* A 192.0.2.1\na CNAME b.example.net", 6, "write b.example.net. or"),
@@ -142,35 +142,35 @@ def test_a_record_is_read_as_it_is_meant(record: str, written: str) -> None:
         ("a AAAA here", 5, "`dig a.example.org AAAA`"),
     ],
 )
-def test_what_may_mean_two_things_is_refused(records: str, line: int, told: str) -> None:
+def test_ambiguous_record_is_rejected(records: str, line: int, message: str) -> None:
     """8.6: the error gives the line number and the correction."""
-    error = refused(f"{HEAD}$TTL 60\n{records}\n")
+    error = import_error(f"{HEAD}$TTL 60\n{records}\n")
     assert error.line == line
-    assert told in str(error)
+    assert message in str(error)
     assert len(str(error)) < 1_200
 
 
 def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
     """8.6: a records-only export can be imported into an existing zone."""
-    told = str(refused("a 60 A 192.0.2.1\n"))
-    assert "smartgw zones create example.org --nameserver NAME, then import the file again" in told
+    message = str(import_error("a 60 A 192.0.2.1\n"))
+    assert "smartgw zones create example.org --nameserver NAME, then import the file again" in message
     for head in HEAD.splitlines()[:2], HEAD.splitlines()[:1]:
         text = "\n".join([*head, "a 60 A 192.0.2.1", ""])
-        made = provider_files.read(text, ORIGIN, PRESENT)
-        assert [change.owner for change in difference(PRESENT, made)] == [wire("a.example.org.")]
+        imported = provider_files.read(text, ORIGIN, EXISTING_ZONE)
+        assert [change.owner for change in difference(EXISTING_ZONE, imported)] == [wire("a.example.org.")]
 
 
-def test_the_servers_of_a_provider_are_advised_of() -> None:
+def test_provider_name_servers_produce_a_warning() -> None:
     """8.6: provider name servers produce a warning."""
     zone = read((FOLDER / "cloudflare.txt").read_text())
     found = next(lint(zone))
     assert found.advice is Advice.PROVIDER
     assert found.message.endswith("smartgw zones create example.org --nameserver NAME")
-    assert all(one.advice is not Advice.PROVIDER for one in lint(PRESENT))
+    assert all(warning.advice is not Advice.PROVIDER for warning in lint(EXISTING_ZONE))
 
 
 @given(zones())
-def test_an_export_of_ours_is_read_as_any_reader_does(zone: Zone) -> None:
+def test_own_export_imports_unchanged(zone: Zone) -> None:
     """8.6: provider heuristics do not affect plain RFC 1035 files."""
     text = "".join(master.write(zone))
     assert difference(zone, provider_files.read(text, zone.origin)) == ()
@@ -185,7 +185,7 @@ def test_a_name_that_ends_as_its_zone_does_survives_an_export() -> None:
 
 
 @given(st.text(st.sampled_from('a.@*\\"();$ \n\t19:#=v') | st.characters(), max_size=60))
-def test_no_text_does_more_than_be_refused(text: str) -> None:
+def test_arbitrary_text_is_imported_or_rejected(text: str) -> None:
     """8.6: arbitrary text is imported or rejected."""
     with contextlib.suppress(MasterRefused):
         assert read(HEAD + text).records >= 2

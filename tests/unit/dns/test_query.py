@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_dns.query import Query, other, plain, read
+from smartgw_dns.query import Query, parse_general, parse_simple, read
 from smartgw_dns.zones.zone import wire_of
 
 LABELS = st.lists(st.binary(min_size=1, max_size=63), max_size=5).map(
@@ -50,7 +50,7 @@ def packets(draw: st.DrawFn) -> bytes:
     return packet + draw(st.sampled_from([b"", b"", b"", b"x"]))
 
 
-def asked(counts: bytes) -> bytes:
+def query_with_counts(counts: bytes) -> bytes:
     """Build a header with the given section counts, followed by a question."""
     return bytes(4) + counts + b"\1a\0\0\1\0\1"
 
@@ -62,9 +62,9 @@ def opt(options: bytes) -> bytes:
 
 
 @given(packets())
-def test_the_plain_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
+def test_fast_path_matches_dnspython(packet: bytes) -> None:
     """8.3: fast path matches dnspython."""
-    got = plain(packet)
+    got = parse_simple(packet)
     if got is None:
         return
     message = dns.message.from_wire(packet)
@@ -83,15 +83,15 @@ def test_the_plain_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
 
 
 @given(packets())
-def test_every_other_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
+def test_other_packets_are_parsed_like_dnspython(packet: bytes) -> None:
     """8.4: the parser agrees with dnspython, except that it skips unknown options."""
-    got = other(packet)
+    got = parse_general(packet)
     if packet[2] & 0x80:
         assert got is None
         return
     assert got is not None
-    quick = plain(packet)
-    assert quick in (None, got)
+    fast_result = parse_simple(packet)
+    assert fast_result in (None, got)
     if packet[2] & 0x78:
         assert got.error == 4
         return
@@ -112,9 +112,9 @@ def test_every_other_form_is_read_as_dnspython_reads_it(packet: bytes) -> None:
 
 
 @given(packets() | st.binary(max_size=80), st.integers(0, 90), st.binary(max_size=2))
-def test_no_packet_is_a_crash(packet: bytes, cut: int, more: bytes) -> None:
+def test_parser_never_crashes(packet: bytes, cut: int, suffix: bytes) -> None:
     """8.4: any input yields a query, an error or None."""
-    query = read(packet[:cut] + more)
+    query = read(packet[:cut] + suffix)
     if query is None:
         return
     assert isinstance(query, Query)
@@ -125,13 +125,13 @@ def test_no_packet_is_a_crash(packet: bytes, cut: int, more: bytes) -> None:
 @pytest.mark.parametrize(
     "packet",
     [
-        asked(b"\0\1" + bytes(4) + b"\0\1") + opt(bytes(1_200)),
-        asked(b"\0\1" + bytes(4) + b"\0\x09") + (b"\0\0\1\0\1" + bytes(6)) * 9,
-        asked(b"\0\x09" + bytes(6)) + b"\1a\0\0\1\0\1" * 8,
-        asked(b"\0\1\xff\xff" + bytes(4)),
+        query_with_counts(b"\0\1" + bytes(4) + b"\0\1") + opt(bytes(1_200)),
+        query_with_counts(b"\0\1" + bytes(4) + b"\0\x09") + (b"\0\0\1\0\1" + bytes(6)) * 9,
+        query_with_counts(b"\0\x09" + bytes(6)) + b"\1a\0\0\1\0\1" * 8,
+        query_with_counts(b"\0\1\xff\xff" + bytes(4)),
     ],
 )
-def test_what_is_no_query_by_its_size_is_not_read(
+def test_oversized_query_is_not_parsed(
     packet: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """8.4: a packet that is expensive to parse cannot block other queries."""
@@ -142,7 +142,7 @@ def test_what_is_no_query_by_its_size_is_not_read(
         assert (got.error, got.qname, got.edns) == (error, b"", None)
 
 
-def test_a_signed_query_is_told_that_we_have_no_such_key() -> None:
+def test_signed_query_gets_badkey() -> None:
     """8.4: an unknown TSIG key is rejected (RFC 8945 5.2.1)."""
     query = dns.message.make_query("z.", "AXFR")
     query.use_tsig({dns.name.from_text("key."): b"secret"}, "key.")
@@ -158,7 +158,7 @@ def test_a_signed_query_is_told_that_we_have_no_such_key() -> None:
         assert (got.error, got.tsig) == (1, b"")
 
 
-def test_a_name_is_not_followed_to_elsewhere() -> None:
+def test_compression_pointers_are_not_followed() -> None:
     """8.4: a bad pointer is an error in the question but not in a record."""
     query = bytes(4) + b"\0\1\0\0\0\0\0\1" + b"\1a\0\0\1\0\1"
     record = b"\xc0\x0c" + b"\0\1\0\1" + bytes(4) + b"\0\4" + bytes(4)

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns import rates
-from smartgw_dns.rates import Rates, RateVerdict, network
+from smartgw_dns.rates import ResponseRateLimiter, RateVerdict, network
 
-ANSWER, CUT, NOTHING = RateVerdict.ANSWER, RateVerdict.TRUNCATED, RateVerdict.NOTHING
+ANSWER, TRUNCATED, NOTHING = RateVerdict.ANSWER, RateVerdict.TRUNCATED, RateVerdict.NOTHING
 
 
 @pytest.mark.parametrize(
@@ -34,56 +34,56 @@ def test_a_network(address: str, octets: str) -> None:
 
 
 @given(st.ip_addresses(v=6), st.ip_addresses(v=6))
-def test_networks_of_ipv6_are_told_apart_by_56_bits(
-    one: ipaddress.IPv6Address, other: ipaddress.IPv6Address
+def test_ipv6_networks_are_grouped_by_56_bits(
+    first: ipaddress.IPv6Address, other: ipaddress.IPv6Address
 ) -> None:
     """8.4: addresses share a network only if their first 56 bits match."""
-    near = ipaddress.IPv6Address(int(one) >> 72 << 72 | int(other) & ((1 << 72) - 1))
+    near = ipaddress.IPv6Address(int(first) >> 72 << 72 | int(other) & ((1 << 72) - 1))
     for second in (near, other):
-        if one.ipv4_mapped or second.ipv4_mapped:
+        if first.ipv4_mapped or second.ipv4_mapped:
             continue
-        same = int(one) >> 72 == int(second) >> 72
-        assert (network(str(one)) == network(str(second))) is same
+        same = int(first) >> 72 == int(second) >> 72
+        assert (network(str(first)) == network(str(second))) is same
 
 
 @given(st.ip_addresses(v=4), st.ip_addresses(v=4))
-def test_networks_of_ipv4_are_told_apart_by_24_bits(
-    one: ipaddress.IPv4Address, other: ipaddress.IPv4Address
+def test_ipv4_networks_are_grouped_by_24_bits(
+    first: ipaddress.IPv4Address, other: ipaddress.IPv4Address
 ) -> None:
     """8.4: an IPv4-mapped address counts as the IPv4 address."""
-    near = ipaddress.IPv4Address(int(one) >> 8 << 8 | int(other) & 255)
-    assert network(str(one)) == network(str(near)) == network(f"::ffff:{near}")
-    assert (network(str(one)) == network(str(other))) is (int(one) >> 8 == int(other) >> 8)
+    near = ipaddress.IPv4Address(int(first) >> 8 << 8 | int(other) & 255)
+    assert network(str(first)) == network(str(near)) == network(f"::ffff:{near}")
+    assert (network(str(first)) == network(str(other))) is (int(first) >> 8 == int(other) >> 8)
 
 
-def test_every_second_answer_beyond_the_rate_is_cut_and_the_others_are_left_out() -> None:
+def test_excess_responses_alternate_between_truncation_and_drop() -> None:
     """8.4: slip lets the victim of spoofing retry over TCP."""
-    made = Rates(3)
-    seen = [made.judge("192.0.2.1", "a", 10.9) for _ in range(9)]
-    assert seen[:3] == [ANSWER] * 3
-    assert sorted(seen[3:], key=str) == sorted([CUT, NOTHING] * 3, key=str)
-    assert made.limited == 6
-    assert made.judge("192.0.2.1", "a", 11.0) is ANSWER
+    limiter = ResponseRateLimiter(3)
+    verdicts = [limiter.check("192.0.2.1", "a", 10.9) for _ in range(9)]
+    assert verdicts[:3] == [ANSWER] * 3
+    assert sorted(verdicts[3:], key=str) == sorted([TRUNCATED, NOTHING] * 3, key=str)
+    assert limiter.limited == 6
+    assert limiter.check("192.0.2.1", "a", 11.0) is ANSWER
 
 
-def test_networks_and_answers_are_counted_apart() -> None:
+def test_networks_and_answers_are_counted_separately() -> None:
     """8.4: networks and answers are counted separately."""
-    made = Rates(1)
-    assert [made.judge("192.0.2.1", "a", 1.0), made.judge("192.0.2.9", "a", 1.0)] != [ANSWER] * 2
-    assert made.judge("192.0.3.1", "a", 1.0) is ANSWER
-    assert made.judge("192.0.2.1", "b", 1.0) is ANSWER
+    limiter = ResponseRateLimiter(1)
+    assert [limiter.check("192.0.2.1", "a", 1.0), limiter.check("192.0.2.9", "a", 1.0)] != [ANSWER] * 2
+    assert limiter.check("192.0.3.1", "a", 1.0) is ANSWER
+    assert limiter.check("192.0.2.1", "b", 1.0) is ANSWER
 
 
 def test_without_a_rate_nothing_is_counted() -> None:
     """8.4: the limit can be switched off."""
-    made = Rates(0)
-    assert {made.judge("192.0.2.1", "a", 1.0) for _ in range(100)} == {ANSWER}
+    limiter = ResponseRateLimiter(0)
+    assert {limiter.check("192.0.2.1", "a", 1.0) for _ in range(100)} == {ANSWER}
 
 
-def test_what_is_counted_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.4: a flood from spoofed addresses does not increase memory use."""
-    monkeypatch.setattr(rates, "_MOST_KEPT", 10)
-    made = Rates(1)
+    monkeypatch.setattr(rates, "_MAX_COUNTERS", 10)
+    limiter = ResponseRateLimiter(1)
     for number in range(100):
-        assert made.judge(f"192.0.{number}.1", "a", 1.0) is ANSWER
-        assert len(made._counts) <= 10
+        assert limiter.check(f"192.0.{number}.1", "a", 1.0) is ANSWER
+        assert len(limiter._counts) <= 10

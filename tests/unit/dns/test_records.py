@@ -34,7 +34,7 @@ from tests.support.dns.zones import wire, zone
         ("a.z.", "DNAME", 1, "b.a.z.", "rdata"),
     ],
 )
-def test_a_field_that_is_wrong_is_named(
+def test_error_names_the_invalid_field(
     name: object, rdtype: object, ttl: object, rdata: object, field: str
 ) -> None:
     """8.6: An invalid record is rejected, naming the offending field."""
@@ -67,7 +67,7 @@ def test_a_text_is_stored_as_it_was_written(rdtype: str, text: str, strings: lis
     """8.6: unquoted text keeps its spaces, and long text is split into strings (RFC 7208 3.3)."""
     change = read_rrset("a.z.", rdtype, 1, [text])
     assert change.rrset is not None
-    assert change.rrset.rdatas == (b"".join(bytes((len(one),)) + one for one in strings),)
+    assert change.rrset.rdatas == (b"".join(bytes((len(string),)) + string for string in strings),)
 
 
 def test_a_name_may_have_any_octet_as_an_escape() -> None:
@@ -79,32 +79,32 @@ def test_a_name_may_have_any_octet_as_an_escape() -> None:
     ("text", "name"),
     [("a.z", "a.z."), ("a.z.", "a.z."), (".", "."), (r"a\.", r"a\.."), (r"a\\.", r"a\\.")],
 )
-def test_the_last_dot_of_a_name_may_be_missing(text: str, name: str) -> None:
+def test_trailing_dot_is_optional(text: str, name: str) -> None:
     """8.1: a name is absolute with or without an unescaped trailing dot."""
     assert absolute(text) == name
     assert read_name(absolute(text)) == wire(name)
 
 
-def test_names_in_other_letters_are_to_be_sent_as_a_labels() -> None:
+def test_non_ascii_names_must_be_a_labels() -> None:
     """8.6: the error suggests the correct form."""
     with pytest.raises(RecordRefused, match="xn--"):
         read_name("b\u00fccher.z.")
 
 
-def test_an_rrset_has_a_record_at_least() -> None:
+def test_empty_rrset_is_rejected() -> None:
     """8.6: deleting an RRset requires a separate API call."""
     with pytest.raises(RecordRefused, match="delete it instead"):
         read_rrset("a.z.", "A", 1, [])
 
 
-def test_a_record_that_is_sent_twice_is_one() -> None:
+def test_duplicate_record_is_ignored() -> None:
     """8.6: resending a record changes nothing, even if it is spelled differently."""
     change = read_rrset("a.z.", "AAAA", 300, ["2001:db8::1", "2001:DB8:0::1"])
     before = zone("a AAAA 2001:db8::1\n")
     assert edit(before, [change]) is before
 
 
-def test_distinct_keeps_the_first_of_the_same() -> None:
+def test_distinct_keeps_the_first_duplicate() -> None:
     """8.3: Records that differ only in the case of a name are duplicates."""
     names = [wire("A.z."), wire("a.Z."), wire("b.z.")]
     assert distinct(2, names) == (wire("A.z."), wire("b.z."))

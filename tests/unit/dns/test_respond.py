@@ -20,8 +20,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns import respond
-from smartgw_dns.encoded_answer import EncodedAnswer, write_for
-from smartgw_dns.query import Query, other, read
+from smartgw_dns.encoded_answer import EncodedAnswer, encode_for_name
+from smartgw_dns.query import Query, parse_general, read
 from smartgw_dns.respond import LATER, PAYLOAD, Responder
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Catalog
@@ -32,13 +32,13 @@ from tests.support.paths import DATA_DIR
 
 DATA = DATA_DIR / "dns"
 PACKETS = json.loads((DATA / "packets/manifest.json").read_text())
-CORNERS = master.read((DATA / "smart-app.test.zone").read_text())
+EDGE_CASE_ZONE = master.read((DATA / "smart-app.test.zone").read_text())
 CLIENT = "192.0.2.7"
 NAMES = st.lists(LABELS | st.just(b"\x02xy") | st.just(b"\x01y"), max_size=4).map(
     lambda labels: b"".join(labels) + ORIGIN
 )
 TYPES = st.sampled_from([1, 28, 16, 5, 39, 2, 15, 43, 255])
-BELOW = st.lists(
+CHILD_ZONES = st.lists(
     st.sampled_from(
         [
             master.read("@ 60 SOA ns root 1 2 3 4 5\n@ 60 NS ns\nb 60 TXT x\n* 60 MX 1 b\n", origin)
@@ -50,12 +50,12 @@ BELOW = st.lists(
 
 
 def responder(*zones: Zone, rate: int = 0, now: float = 1e9) -> Responder:
-    made = Responder(bytes(32), rate, lambda: now)
-    made.catalog = Catalog.of(zones)
-    return made
+    server = Responder(bytes(32), rate, lambda: now)
+    server.catalog = Catalog.of(zones)
+    return server
 
 
-def asked(name: str, rdtype: str, **options: object) -> bytes:
+def make_query(name: str, rdtype: str, **options: object) -> bytes:
     flags = options.pop("flags", 0)
     return dns.message.make_query(name, rdtype, flags=flags, **options).to_wire()  # type: ignore[arg-type]
 
@@ -73,60 +73,60 @@ def content(wire: bytes) -> tuple[object, ...]:
     )
 
 
-@given(zones(), BELOW, st.lists(st.tuples(NAMES, TYPES), min_size=1, max_size=12))
-def test_an_answer_that_is_kept_is_the_answer_of_the_name(
-    zone: Zone, below: list[Zone], questions: list[tuple[bytes, int]]
+@given(zones(), CHILD_ZONES, st.lists(st.tuples(NAMES, TYPES), min_size=1, max_size=12))
+def test_cached_answer_matches_a_fresh_one(
+    zone: Zone, child_zones: list[Zone], questions: list[tuple[bytes, int]]
 ) -> None:
     """8.3: a cached response is reused only for names with the same answer."""
-    kept = responder(zone, *below)
+    cached = responder(zone, *child_zones)
     packets = [
         dns.message.make_query(
             name_of(qname), dns.rdatatype.RdataType(qtype), flags=0, payload=4096
         ).to_wire()
         for qname, qtype in questions
     ]
-    first = [kept.tcp(packet, CLIENT) for packet in packets]
+    first = [cached.tcp(packet, CLIENT) for packet in packets]
     for (qname, qtype), packet, got in zip(questions, packets, first, strict=True):
         assert got is not None
-        assert kept.tcp(packet, CLIENT) == got
-        fresh = responder(zone, *below).tcp(packet, CLIENT)
+        assert cached.tcp(packet, CLIENT) == got
+        fresh = responder(zone, *child_zones).tcp(packet, CLIENT)
         assert fresh is not None
-        core = Catalog.of([zone, *below]).lookup_wire(qname, qtype)
+        core = Catalog.of([zone, *child_zones]).lookup_wire(qname, qtype)
         parsed = dns.message.from_wire(got)
         assert got == fresh or content(got) == content(fresh), (name_of(qname), qtype, zone)
         assert parsed.rcode() == core.rcode
-        for ours, theirs in (
+        for actual, expected in (
             (parsed.answer, core.answer),
             (parsed.authority, core.authority),
             (parsed.additional, core.additional),
         ):
-            assert {(r.name, r.rdtype, frozenset(r)) for r in ours} == {
-                (r.name, r.rdtype, frozenset(r)) for o in theirs for r in o.to_dnspython()
+            assert {(r.name, r.rdtype, frozenset(r)) for r in actual} == {
+                (r.name, r.rdtype, frozenset(r)) for o in expected for r in o.to_dnspython()
             }
         # The case of the question name is preserved (0x20).
         assert parsed.question[0].name.labels == name_of(qname).labels
 
 
-@given(zones(), BELOW, st.lists(st.tuples(NAMES, TYPES), min_size=1, max_size=12), st.booleans())
-def test_a_datagram_from_what_was_kept_is_the_one_that_would_be_made(
-    zone: Zone, below: list[Zone], questions: list[tuple[bytes, int]], edns: bool
+@given(zones(), CHILD_ZONES, st.lists(st.tuples(NAMES, TYPES), min_size=1, max_size=12), st.booleans())
+def test_cached_datagram_matches_a_fresh_one(
+    zone: Zone, child_zones: list[Zone], questions: list[tuple[bytes, int]], edns: bool
 ) -> None:
     """8.3: repeated queries get identical answers in their own letter case."""
-    kept, fresh = responder(zone, *below), {}
+    cached, fresh = responder(zone, *child_zones), {}
     for qname, qtype in questions:
         for name in [qname, qname.upper()] if b"\x01A" not in qname else [qname]:
             packet = dns.message.make_query(
                 name_of(name), dns.rdatatype.RdataType(qtype), flags=0, id=0, use_edns=edns
             ).to_wire()
-            fresh[packet[2:]] = responder(zone, *below).udp(packet, CLIENT) or b""
+            fresh[packet[2:]] = responder(zone, *child_zones).udp(packet, CLIENT) or b""
     for number in range(3):
         for question, answer in fresh.items():
-            got = kept.udp(bytes((0, number)) + question, CLIENT)
+            got = cached.udp(bytes((0, number)) + question, CLIENT)
             assert got == bytes((0, number)) + answer[2:], (question, zone)
 
 
 @pytest.mark.parametrize(
-    ("text", "asked_before", "question"),
+    ("text", "earlier_question", "question"),
     [
         # The parent zone has a name at the child's apex, without a delegation.
         ("x.in TXT t\n", "in.z. TXT", "in.z. DS"),
@@ -138,16 +138,16 @@ def test_a_datagram_from_what_was_kept_is_the_one_that_would_be_made(
         (r"*.w MX 1 a.\255\255.w" + "\n", "ab.w.z. MX", "cd.w.z. MX"),
     ],
 )
-@pytest.mark.parametrize("way", ["udp", "tcp"])
-def test_what_was_asked_before_changes_no_answer(
-    text: str, asked_before: str, question: str, way: str
+@pytest.mark.parametrize("transport", ["udp", "tcp"])
+def test_earlier_queries_do_not_affect_the_answer(
+    text: str, earlier_question: str, question: str, transport: str
 ) -> None:
     """8.3: earlier queries do not affect the answer."""
     found = zone_of(text), zone_of("", "in.z.")
-    kept, packet = responder(*found), asked(*question.split(), use_edns=0)
-    getattr(kept, way)(asked(*asked_before.split(), use_edns=0), CLIENT)
-    fresh = getattr(responder(*found), way)(packet, CLIENT)
-    assert content(getattr(kept, way)(packet, CLIENT)) == content(fresh)
+    cached, packet = responder(*found), make_query(*question.split(), use_edns=0)
+    getattr(cached, transport)(make_query(*earlier_question.split(), use_edns=0), CLIENT)
+    fresh = getattr(responder(*found), transport)(packet, CLIENT)
+    assert content(getattr(cached, transport)(packet, CLIENT)) == content(fresh)
     name, rdtype = question.split()
     core = Catalog.of(found).lookup_wire(wire(name), dns.rdatatype.from_text(rdtype))
     shown = {(r.name, r.rdtype, frozenset(r)) for r in dns.message.from_wire(fresh).answer}
@@ -161,9 +161,9 @@ def test_a_zone_below_a_wildcard_has_its_own_answers() -> None:
     inner = master.read(
         "$ORIGIN in.smart-app.test.\n@ 60 SOA ns root 1 2 3 4 5\n@ 60 NS ns\n@ 60 A 192.0.2.200\n"
     )
-    made = responder(CORNERS, inner)
+    server = responder(EDGE_CASE_ZONE, inner)
     answers = [
-        made.udp(asked(f"{name}.smart-app.test", "A"), CLIENT) for name in ("ab", "cd", "in")
+        server.udp(make_query(f"{name}.smart-app.test", "A"), CLIENT) for name in ("ab", "cd", "in")
     ]
     addresses = [dns.message.from_wire(a or b"").answer[0][0].to_text() for a in answers]
     assert addresses == ["192.0.2.80", "192.0.2.80", "192.0.2.200"]
@@ -171,27 +171,27 @@ def test_a_zone_below_a_wildcard_has_its_own_answers() -> None:
 
 def test_a_zone_that_cannot_be_read_is_servfail() -> None:
     """11.2: SERVFAIL makes the resolver try another name server."""
-    made = responder(zone_of("* A 192.0.2.1\n"), Zone.unknown(wire("u.z.")))
+    server = responder(zone_of("* A 192.0.2.1\n"), Zone.unknown(wire("u.z.")))
     for _ in range(3):
         for name, rcode in (("x.u.z", dns.rcode.SERVFAIL), ("x.z", dns.rcode.NOERROR)):
-            for answer in (made.udp, made.tcp):
-                got = dns.message.from_wire(answer(asked(name, "A", use_edns=0), CLIENT) or b"")
+            for answer in (server.udp, server.tcp):
+                got = dns.message.from_wire(answer(make_query(name, "A", use_edns=0), CLIENT) or b"")
                 assert (got.rcode(), bool(got.flags & dns.flags.AA)) == (rcode, rcode == 0)
 
 
 def test_names_below_a_cut_share_a_referral_and_the_cut_does_not() -> None:
     """8.3: names below a zone cut share a referral; the cut and its siblings do not."""
-    made = responder(CORNERS)
+    server = responder(EDGE_CASE_ZONE)
     for name in ("sub", "abc", "a.sub", "b.sub", "ns.sub", "sub"):
-        packet = asked(f"{name}.smart-app.test", "A")
-        assert made.udp(packet, CLIENT) == responder(CORNERS).udp(packet, CLIENT), name
+        packet = make_query(f"{name}.smart-app.test", "A")
+        assert server.udp(packet, CLIENT) == responder(EDGE_CASE_ZONE).udp(packet, CLIENT), name
 
 
 @pytest.mark.parametrize("case", PACKETS, ids=lambda case: str(case["file"]))
 def test_packets_of_all_kinds(case: dict[str, str]) -> None:
     """8.4: malformed packets get FORMERR or no reply; unusual ones match reference servers."""
     packet, want = (DATA / "packets" / case["file"]).read_bytes(), case["want"]
-    answer = responder(CORNERS).udp(packet, CLIENT)
+    answer = responder(EDGE_CASE_ZONE).udp(packet, CLIENT)
     if want.startswith("ignored:") or want == "ignored":
         assert answer is None
         return
@@ -215,64 +215,64 @@ def test_packets_of_all_kinds(case: dict[str, str]) -> None:
 
 
 @given(st.integers(0, 5000), st.sampled_from(["big", "dn", "missing.deep", "explicit"]))
-def test_no_datagram_is_longer_than_its_client_takes(payload: int, label: str) -> None:
+def test_datagram_fits_the_clients_payload_size(payload: int, label: str) -> None:
     """8.4: the limit is 512 octets, or 1,232 with EDNS; TC marks truncation."""
-    made = responder(CORNERS)
-    packet = asked(f"{label}.smart-app.test", "TXT", payload=payload)
-    answer = made.udp(packet, CLIENT)
+    server = responder(EDGE_CASE_ZONE)
+    packet = make_query(f"{label}.smart-app.test", "TXT", payload=payload)
+    answer = server.udp(packet, CLIENT)
     assert answer is not None
     assert len(answer) <= min(max(payload, 512), PAYLOAD)
     short = dns.message.from_wire(answer)
-    whole = made.tcp(packet, CLIENT)
-    assert whole is not None
+    full_response = server.tcp(packet, CLIENT)
+    assert full_response is not None
     if short.flags & dns.flags.TC:
         assert not short.answer
     else:
-        assert content(answer)[2] == content(whole)[2]
+        assert content(answer)[2] == content(full_response)[2]
 
 
-def test_any_is_not_worth_forging_an_address_for() -> None:
+def test_any_queries_cannot_be_amplified() -> None:
     """8.4: only a client with a valid cookie gets a large answer to ANY."""
-    made = responder(CORNERS)
-    packet = asked("smart-app.test", "ANY", use_edns=0)
-    answer = made.udp(packet, CLIENT)
+    server = responder(EDGE_CASE_ZONE)
+    packet = make_query("smart-app.test", "ANY", use_edns=0)
+    answer = server.udp(packet, CLIENT)
     assert answer is not None
     assert len(answer) <= len(packet)
     assert dns.message.from_wire(answer).flags & dns.flags.TC
     cookie = dns.edns.CookieOption(b"12345678", b"")
     for name in ("smart-app.test", "missing.smart-app.test", "not-ours.example"):
         for options in ([], [cookie]):
-            packet = asked(name, "ANY", use_edns=0, options=options)
-            answer = made.udp(packet, CLIENT)
+            packet = make_query(name, "ANY", use_edns=0, options=options)
+            answer = server.udp(packet, CLIENT)
             assert answer is not None
             assert len(answer) <= len(packet)
-            cut = bool(dns.message.from_wire(answer).flags & dns.flags.TC)
-            assert cut == (name != "not-ours.example")
-    first = made.udp(asked("smart-app.test", "SOA", options=[cookie]), CLIENT)
+            truncated = bool(dns.message.from_wire(answer).flags & dns.flags.TC)
+            assert truncated == (name != "not-ours.example")
+    first = server.udp(make_query("smart-app.test", "SOA", options=[cookie]), CLIENT)
     assert first is not None
     (given_cookie,) = dns.message.from_wire(first).options
-    again = asked("smart-app.test", "ANY", options=[given_cookie])
-    answer = made.udp(again, CLIENT)
+    retry = make_query("smart-app.test", "ANY", options=[given_cookie])
+    answer = server.udp(retry, CLIENT)
     assert answer is not None
     assert len(dns.message.from_wire(answer).answer) == 1
     # The cookie is not valid from another address.
-    elsewhere = made.udp(again, "198.51.100.1")
+    elsewhere = server.udp(retry, "198.51.100.1")
     assert elsewhere is not None
     assert dns.message.from_wire(elsewhere).flags & dns.flags.TC
 
 
-def test_a_cookie_is_taken_for_an_hour() -> None:
+def test_cookie_is_valid_for_an_hour() -> None:
     """8.4: a server cookie proves an address for an hour (RFC 9018 4.3)."""
     options = [dns.edns.CookieOption(b"12345678", b"")]
-    first = responder(CORNERS, now=1e9).udp(asked("smart-app.test", "SOA", options=options), CLIENT)
+    first = responder(EDGE_CASE_ZONE, now=1e9).udp(make_query("smart-app.test", "SOA", options=options), CLIENT)
     assert first is not None
-    packet = asked("smart-app.test", "ANY", options=list(dns.message.from_wire(first).options))
-    cut = []
+    packet = make_query("smart-app.test", "ANY", options=list(dns.message.from_wire(first).options))
+    truncated = []
     for age in (-400, -200, 0, 3_500, 3_700):
-        answer = responder(CORNERS, now=1e9 + age).udp(packet, CLIENT)
+        answer = responder(EDGE_CASE_ZONE, now=1e9 + age).udp(packet, CLIENT)
         assert answer is not None
-        cut.append(bool(dns.message.from_wire(answer).flags & dns.flags.TC))
-    assert cut == [True, False, False, False, True]
+        truncated.append(bool(dns.message.from_wire(answer).flags & dns.flags.TC))
+    assert truncated == [True, False, False, False, True]
 
 
 @pytest.mark.parametrize(
@@ -286,56 +286,56 @@ def test_a_cookie_is_taken_for_an_hour() -> None:
         (b"\xfd\xe9\0\x09ab", dns.rcode.FORMERR),
     ],
 )
-def test_a_fault_in_an_option_is_told_by_one_that_knows_edns(
+def test_malformed_option_error_includes_opt(
     options: bytes, rcode: dns.rcode.Rcode
 ) -> None:
     """8.4: unknown options are skipped; omitting OPT would signal no EDNS support (RFC 6891 6.1.1,
     7).
     """
-    packet = asked("mail.smart-app.test", "A", use_edns=0)
+    packet = make_query("mail.smart-app.test", "A", use_edns=0)
     packet = packet[:-2] + len(options).to_bytes(2, "big") + options
-    for answer in (responder(CORNERS).udp(packet, CLIENT), responder(CORNERS).tcp(packet, CLIENT)):
+    for answer in (responder(EDGE_CASE_ZONE).udp(packet, CLIENT), responder(EDGE_CASE_ZONE).tcp(packet, CLIENT)):
         got = dns.message.from_wire(answer or b"")
         assert (got.rcode(), got.edns) == (rcode, 0)
         assert [rrset.name.to_text() for rrset in got.question] == ["mail.smart-app.test."]
 
 
 @pytest.mark.parametrize("opcode", [dns.opcode.NOTIFY, dns.opcode.STATUS, dns.opcode.Opcode(9)])
-def test_what_is_not_a_query_is_not_implemented(opcode: dns.opcode.Opcode) -> None:
+def test_other_opcodes_get_notimp(opcode: dns.opcode.Opcode) -> None:
     """8.4: the NOTIMP response echoes the question and OPT record."""
     query = dns.message.make_query("smart-app.test", "SOA", use_edns=0)
     query.set_opcode(opcode)
-    got = dns.message.from_wire(responder(CORNERS).udp(query.to_wire(), CLIENT) or b"")
+    got = dns.message.from_wire(responder(EDGE_CASE_ZONE).udp(query.to_wire(), CLIENT) or b"")
     assert (got.rcode(), got.opcode(), got.edns) == (dns.rcode.NOTIMP, opcode, 0)
     assert got.question == query.question
 
 
-def test_who_asks_for_what_is_not_ours_is_told_so() -> None:
+def test_out_of_zone_query_is_refused() -> None:
     """8.4: the response is REFUSED, with an extended error (RFC 8914 4.21)."""
-    for name, told in (("example.org", [20]), ("smart-app.test", [])):
+    for name, expected_codes in (("example.org", [20]), ("smart-app.test", [])):
         for options in ([], [dns.edns.CookieOption(b"12345678", b"")]):
-            packet = asked(name, "A" if told else "AXFR", use_edns=0, options=options)
-            got = dns.message.from_wire(responder(CORNERS).udp(packet, CLIENT) or b"")
+            packet = make_query(name, "A" if expected_codes else "AXFR", use_edns=0, options=options)
+            got = dns.message.from_wire(responder(EDGE_CASE_ZONE).udp(packet, CLIENT) or b"")
             assert (got.rcode(), bool(got.flags & dns.flags.RA)) == (dns.rcode.REFUSED, False)
             codes = [o.code for o in got.options if isinstance(o, dns.edns.EDEOption)]
-            assert codes == told
-            assert len(got.options) == len(told) + len(options)
+            assert codes == expected_codes
+            assert len(got.options) == len(expected_codes) + len(options)
 
 
-def test_a_transfer_is_refused_without_a_key_and_with_one_that_nobody_has() -> None:
+def test_transfer_requires_a_known_key() -> None:
     """8.4: AXFR and IXFR need TSIG; unknown keys get BADKEY (RFC 8945 5.2.1)."""
     for rdtype in ("AXFR", "IXFR"):
         query = dns.message.make_query("smart-app.test", rdtype)
         if rdtype == "IXFR":
             soa = dns.rrset.from_text("smart-app.test.", 0, "IN", "SOA", "a. b. 1 2 3 4 5")
             query.authority.append(soa)
-        for ask in (responder(CORNERS).udp, responder(CORNERS).tcp):
-            got = dns.message.from_wire(ask(query.to_wire(), CLIENT) or b"")
+        for send in (responder(EDGE_CASE_ZONE).udp, responder(EDGE_CASE_ZONE).tcp):
+            got = dns.message.from_wire(send(query.to_wire(), CLIENT) or b"")
             assert got.rcode() == dns.rcode.REFUSED
     key = dns.name.from_text("Some.Key.")
     query.use_tsig({key: b"secret"}, key)
     wire = query.to_wire()
-    answer = responder(CORNERS).tcp(wire, CLIENT) or b""
+    answer = responder(EDGE_CASE_ZONE).tcp(wire, CLIENT) or b""
     assert len(answer) <= len(wire)
     with pytest.raises(dns.tsig.PeerBadKey):
         dns.message.from_wire(answer, keyring=query.keyring, request_mac=query.mac)
@@ -344,136 +344,136 @@ def test_a_transfer_is_refused_without_a_key_and_with_one_that_nobody_has() -> N
     assert record.endswith(wire[:2] + b"\0\x11\0\0")
 
 
-def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.4: unique queries are answered without increasing memory use."""
     for name in ("_MOST_KEPT", "_MOST_FAMILIES"):
         monkeypatch.setattr(respond, name, 10)
-    monkeypatch.setattr(respond, "_MOST_KEPT_BYTES", 4_000)
-    made = responder(CORNERS)
+    monkeypatch.setattr(respond, "_MAX_CACHE_BYTES", 4_000)
+    server = responder(EDGE_CASE_ZONE)
     for number in range(200):
         for name in (f"n{number}", f"{'x.' * (number % 50)}y", "mail", f"n{number}.sub"):
-            packet = asked(f"{name}.smart-app.test", "A", payload=512 + number)
+            packet = make_query(f"{name}.smart-app.test", "A", payload=512 + number)
             for _ in range(2):
-                assert made.udp(packet, CLIENT) is not None
-        for kept in (made._packets, made._families, made._written, made._seen):
-            assert len(kept) <= 10
-        assert made._written_bytes <= 4_000
+                assert server.udp(packet, CLIENT) is not None
+        for cached in (server._packets, server._families, server._encoded, server._seen):
+            assert len(cached) <= 10
+        assert server._encoded_bytes <= 4_000
 
 
-def test_only_a_cookie_may_be_asked_for() -> None:
+def test_cookie_only_query_is_answered() -> None:
     """8.4: a query without a question but with a cookie gets one (RFC 7873 5.4)."""
     query = dns.message.QueryMessage()
     query.use_edns(0, options=[dns.edns.CookieOption(b"12345678", b"")])
-    answer = responder(CORNERS).udp(query.to_wire(), CLIENT)
+    answer = responder(EDGE_CASE_ZONE).udp(query.to_wire(), CLIENT)
     assert answer is not None
     got = dns.message.from_wire(answer)
     assert (got.rcode(), len(got.options)) == (dns.rcode.NOERROR, 1)
 
 
-def test_beyond_the_rate_answers_are_cut_or_left_out() -> None:
+def test_excess_responses_are_truncated_or_dropped() -> None:
     """8.4: rate limiting still lets real clients retry over TCP."""
-    made = responder(CORNERS, rate=5)
-    seen = []
+    server = responder(EDGE_CASE_ZONE, rate=5)
+    results = []
     for number in range(20):
-        packet = asked(f"x{number}.smart-app.test", "A")
-        answer = made.udp(packet, f"192.0.2.{number}")
-        seen.append(
+        packet = make_query(f"x{number}.smart-app.test", "A")
+        answer = server.udp(packet, f"192.0.2.{number}")
+        results.append(
             "none"
             if answer is None
             else "cut"
             if dns.message.from_wire(answer).flags & dns.flags.TC
             else "whole"
         )
-    assert seen[:5] == ["whole"] * 5
-    assert {"none", "cut"} == set(seen[5:])
+    assert results[:5] == ["whole"] * 5
+    assert {"none", "cut"} == set(results[5:])
     # Other networks, other answers and TCP clients are still served.
-    assert made.udp(asked("y.smart-app.test", "A"), "198.51.100.1") is not None
-    other = made.udp(asked("mail.smart-app.test", "A"), CLIENT)
+    assert server.udp(make_query("y.smart-app.test", "A"), "198.51.100.1") is not None
+    other = server.udp(make_query("mail.smart-app.test", "A"), CLIENT)
     assert other is not None
     assert dns.message.from_wire(other).answer
-    assert made.tcp(asked("z.smart-app.test", "A"), CLIENT) is not None
+    assert server.tcp(make_query("z.smart-app.test", "A"), CLIENT) is not None
 
 
 @pytest.mark.parametrize("name", ["alias.z", "x.w.z", "out.z", "lost.z", "cut.z", "round.z"])
-def test_an_alias_of_what_lacks_a_type_is_written_once(
+def test_alias_nodata_response_is_encoded_once(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """8.4: querying an alias for many types does not invoke dnspython again."""
     written: list[int] = []
 
-    def noted(*args: Any) -> tuple[EncodedAnswer, bool]:
+    def recording_write(*args: Any) -> tuple[EncodedAnswer, bool]:
         written.append(args[4])
-        return write_for(*args)
+        return encode_for_name(*args)
 
-    monkeypatch.setattr(respond, "write_for", noted)
+    monkeypatch.setattr(respond, "encode_for_name", recording_write)
     text = (
         "alias CNAME a\na A 192.0.2.1\n*.w CNAME a\nout CNAME x.elsewhere.\nlost CNAME no\n"
         "cut CNAME x.c\nc NS n.c\nn.c A 192.0.2.2\nround CNAME round2\nround2 CNAME round\n"
     )
-    made = responder(zone_of(text))
+    server = responder(zone_of(text))
     for rdtype in ("TXT", "MX", "TYPE65280", "A", "TYPE65281", "A", "CNAME", "TYPE65282"):
-        packet = asked(name, rdtype)
+        packet = make_query(name, rdtype)
         fresh = responder(zone_of(text)).tcp(packet, CLIENT)
-        assert made.tcp(packet, CLIENT) == fresh
-    kept = [rdtype for rdtype in written if rdtype > 65_279]
-    assert len(kept) == 3  # one for each fresh responder
+        assert server.tcp(packet, CLIENT) == fresh
+    cached = [rdtype for rdtype in written if rdtype > 65_279]
+    assert len(cached) == 3  # one for each fresh responder
 
 
-def test_what_is_beyond_the_rate_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limited_responses_are_not_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.4: a flood of unique queries costs little more than a repeated one."""
     written: list[bytes] = []
 
-    def noted(*args: Any) -> tuple[EncodedAnswer, bool]:
+    def recording_write(*args: Any) -> tuple[EncodedAnswer, bool]:
         written.append(args[3])
-        return write_for(*args)
+        return encode_for_name(*args)
 
-    monkeypatch.setattr(respond, "write_for", noted)
-    made = responder(zone_of("alias CNAME a\na A 192.0.2.1\nd DNAME z.\n"), rate=2)
+    monkeypatch.setattr(respond, "encode_for_name", recording_write)
+    server = responder(zone_of("alias CNAME a\na A 192.0.2.1\nd DNAME z.\n"), rate=2)
     for number in range(1_000, 1_008):
-        answer = made.udp(asked("alias.z", f"TYPE{number}"), CLIENT)
-        cut = answer is not None and bool(dns.message.from_wire(answer).flags & dns.flags.TC)
-        assert cut == (number > 1_001 and answer is not None)
-        made.udp(asked(f"n{number}.d.z", "A"), CLIENT)
+        answer = server.udp(make_query("alias.z", f"TYPE{number}"), CLIENT)
+        truncated = answer is not None and bool(dns.message.from_wire(answer).flags & dns.flags.TC)
+        assert truncated == (number > 1_001 and answer is not None)
+        server.udp(make_query(f"n{number}.d.z", "A"), CLIENT)
     # The alias is encoded once, and names below the DNAME up to the rate limit.
     assert len(written) == 3
 
 
 def test_a_repeated_packet_is_limited_like_any_other() -> None:
     """8.4: cached responses also count toward the rate limit."""
-    made = responder(CORNERS, rate=3)
-    answers = [made.udp(asked("mail.smart-app.test", "A", id=7), CLIENT) for _ in range(8)]
-    whole = [a for a in answers if a is not None and dns.message.from_wire(a).answer]
-    assert len(whole) == 3
+    server = responder(EDGE_CASE_ZONE, rate=3)
+    answers = [server.udp(make_query("mail.smart-app.test", "A", id=7), CLIENT) for _ in range(8)]
+    full_response = [a for a in answers if a is not None and dns.message.from_wire(a).answer]
+    assert len(full_response) == 3
 
 
-def test_packets_that_take_long_get_half_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_packets_get_at_most_half_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """8.4: a flood of slow-path packets does not starve other clients."""
     clock = [1e9]
-    made = Responder(bytes(32), 0, lambda: clock[0])
-    made.catalog = Catalog.of([CORNERS])
+    server = Responder(bytes(32), 0, lambda: clock[0])
+    server.catalog = Catalog.of([EDGE_CASE_ZONE])
 
-    def slowly(packet: bytes) -> Query | None:
+    def slow_read(packet: bytes) -> Query | None:
         clock[0] += 0.03
-        return other(packet)
+        return parse_general(packet)
 
-    monkeypatch.setattr(respond, "other", slowly)
-    odd = asked("smart-app.test", "SOA", options=[dns.edns.GenericOption(dns.edns.NSID, b"")])
+    monkeypatch.setattr(respond, "parse_general", slow_read)
+    unusual_query = make_query("smart-app.test", "SOA", options=[dns.edns.GenericOption(dns.edns.NSID, b"")])
     for _ in range(2):
-        answers = [way(odd, CLIENT) for way in (made.udp, made.tcp) * 4]
+        answers = [transport(unusual_query, CLIENT) for transport in (server.udp, server.tcp) * 4]
         assert all(answers[:4])
         assert answers[4:] == [None, LATER] * 2
-        assert made.udp(asked("smart-app.test", "SOA"), CLIENT) is not None
+        assert server.udp(make_query("smart-app.test", "SOA"), CLIENT) is not None
         clock[0] += 0.1
-    assert (made.odd, made.unread) == (8, 4)
+    assert (server.slow_packets, server.unread) == (8, 4)
 
 
 def test_a_change_of_zones_is_seen_at_once() -> None:
     """8.6: cached responses are invalidated when the zones change."""
-    made = responder(CORNERS)
-    packet = asked("mail.smart-app.test", "A")
-    before = made.udp(packet, CLIENT)
-    made.catalog = Catalog()
-    after = made.udp(packet, CLIENT)
+    server = responder(EDGE_CASE_ZONE)
+    packet = make_query("mail.smart-app.test", "A")
+    before = server.udp(packet, CLIENT)
+    server.catalog = Catalog()
+    after = server.udp(packet, CLIENT)
     assert before is not None
     assert after is not None
     assert dns.message.from_wire(before).rcode() == dns.rcode.NOERROR
@@ -481,11 +481,11 @@ def test_a_change_of_zones_is_seen_at_once() -> None:
 
 
 @given(st.binary(max_size=60), st.sampled_from([CLIENT, "2001:db8::1"]))
-def test_whatever_comes_the_answer_is_a_message_that_fits(packet: bytes, client: str) -> None:
+def test_any_input_gets_a_valid_bounded_response(packet: bytes, client: str) -> None:
     """8.4: any input gets a valid bounded response."""
-    query = asked("Mail.smart-app.test", "A", use_edns=0)
+    query = make_query("Mail.smart-app.test", "A", use_edns=0)
     for sent in (packet, query[: len(packet)] + packet, packet[:12] + query[12:]):
-        answer = responder(CORNERS).udp(sent, client)
+        answer = responder(EDGE_CASE_ZONE).udp(sent, client)
         if answer is None:
             continue
         assert answer[:2] == sent[:2]

@@ -3,7 +3,7 @@
 import pytest
 
 from smartgw_dns.zones import master
-from smartgw_dns.zones.zone import Fit
+from smartgw_dns.zones.zone import MatchKind
 from tests.support.dns.zones import ask, look, wire, zone
 
 # ---- RFC 1034 6: the zones of C.ISI.EDU ----
@@ -155,27 +155,27 @@ def test_the_answers_of_rfc_4592(question: str, answer: str) -> None:
 @pytest.mark.parametrize(
     ("name", "fit", "key"),
     [
-        ("host3.example.", Fit.WILDCARD, "*.example."),
-        ("_telnet._tcp.host1.example.", Fit.MISSING, "_tcp.host1.example."),
-        ("_dns._udp.host2.example.", Fit.MISSING, "host2.example."),
-        ("_telnet._tcp.host3.example.", Fit.WILDCARD, "*.example."),
-        ("_chat._udp.host3.example.", Fit.WILDCARD, "*.example."),
-        ("foobar.*.example.", Fit.MISSING, "*.example."),
+        ("host3.example.", MatchKind.WILDCARD, "*.example."),
+        ("_telnet._tcp.host1.example.", MatchKind.MISSING, "_tcp.host1.example."),
+        ("_dns._udp.host2.example.", MatchKind.MISSING, "host2.example."),
+        ("_telnet._tcp.host3.example.", MatchKind.WILDCARD, "*.example."),
+        ("_chat._udp.host3.example.", MatchKind.WILDCARD, "*.example."),
+        ("foobar.*.example.", MatchKind.MISSING, "*.example."),
     ],
 )
-def test_the_closest_enclosers_of_rfc_4592(name: str, fit: Fit, key: str) -> None:
+def test_the_closest_enclosers_of_rfc_4592(name: str, fit: MatchKind, key: str) -> None:
     """8.3: The closest encloser and the source of synthesis: RFC 4592 3.3.2."""
-    place = WILD.place(wire(name))
-    assert (place.fit, place.key) == (fit, wire(key))
+    match = WILD.match(wire(name))
+    assert (match.fit, match.key) == (fit, wire(key))
 
 
 def test_a_zone_at_a_wildcard() -> None:
     """8.3: An asterisk at the zone apex has no special meaning (RFC 4592 4.1)."""
-    at = zone('www TXT "the www txt record"\n', "*.example.")
-    assert ask("www.*.example. TXT", at) == (
+    apex_zone = zone('www TXT "the www txt record"\n', "*.example.")
+    assert ask("www.*.example. TXT", apex_zone) == (
         'NOERROR | AA | www.*.example. TXT "the www txt record"'
     )
-    assert ask("www.x.example. TXT", at) == "REFUSED"
+    assert ask("www.x.example. TXT", apex_zone) == "REFUSED"
 
 
 @pytest.mark.parametrize(
@@ -238,10 +238,10 @@ def test_the_substitutions_of_rfc_6672(
     qname: str, owner: str, target: str, result: str | None
 ) -> None:
     """8.3: DNAME chains: the table of RFC 6672 2.2."""
-    at = zone(f"{owner} DNAME {target}\n", "x." if owner == "x." else "com.")
-    made = ask(f"{qname} CNAME", at).split(" | ")[2:]
-    wanted = [f"{owner} DNAME {target}", f"{qname} CNAME {result}"]
-    assert made == wanted if result else not any("CNAME" in part for part in made)
+    apex_zone = zone(f"{owner} DNAME {target}\n", "x." if owner == "x." else "com.")
+    records = ask(f"{qname} CNAME", apex_zone).split(" | ")[2:]
+    expected = [f"{owner} DNAME {target}", f"{qname} CNAME {result}"]
+    assert records == expected if result else not any("CNAME" in part for part in records)
 
 
 def test_a_dname_at_the_apex_beside_other_data() -> None:
@@ -266,19 +266,19 @@ def test_a_dname_at_the_apex_beside_other_data() -> None:
 
 def test_a_dname_into_a_delegation() -> None:
     """8.3: RFC 6672 6.2: classless delegation; the chain ends with the referral of the cut."""
-    at = zone(
+    apex_zone = zone(
         "8/22 NS ns.slash-22-holder.example.\n"
         + "".join(f"{n} DNAME {n}.8/22\n" for n in (8, 9, 10, 11)),
         "0.192.in-addr.arpa.",
     )
-    assert ask("1.9.0.192.in-addr.arpa. PTR", at) == (
+    assert ask("1.9.0.192.in-addr.arpa. PTR", apex_zone) == (
         "NOERROR | AA | 9.0.192.in-addr.arpa. DNAME 9.8/22.0.192.in-addr.arpa."
         " | 1.9.0.192.in-addr.arpa. CNAME 1.9.8/22.0.192.in-addr.arpa."
         " | ^8/22.0.192.in-addr.arpa. NS ns.slash-22-holder.example."
     )
 
 
-def test_the_ttl_of_a_made_cname() -> None:
+def test_ttl_of_a_synthesized_cname() -> None:
     """8.3: A synthesized CNAME has the TTL of the DNAME (RFC 6672 3.1)."""
     answer = look("a.d.z. A", zone("d 77 DNAME y.\n")).answer
     assert [owned.rrset.ttl for owned in answer] == [77, 77]

@@ -10,16 +10,16 @@ CHANGES = st.dictionaries(KEYS, st.one_of(st.none(), st.integers()), max_size=30
 
 
 @given(st.lists(CHANGES, max_size=6))
-def test_a_table_is_what_a_dict_would_be_and_never_changes(rounds: list[dict[bytes, int]]) -> None:
+def test_table_matches_a_dict_and_is_immutable(rounds: list[dict[bytes, int]]) -> None:
     """8: Editing a zone creates a new version."""
     table: BytesMap[int] = BytesMap()
-    plain: dict[bytes, int] = {}
-    versions = [(table, dict(plain))]
+    model: dict[bytes, int] = {}
+    versions = [(table, dict(model))]
     for changes in rounds:
         table = table.changed(changes)
-        plain.update(changes)
-        plain = {key: value for key, value in plain.items() if value is not None}
-        versions.append((table, dict(plain)))
+        model.update(changes)
+        model = {key: value for key, value in model.items() if value is not None}
+        versions.append((table, dict(model)))
     for version, expected in versions:
         assert dict(version.items()) == expected
         assert version.size == len(expected)

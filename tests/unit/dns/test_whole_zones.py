@@ -2,27 +2,27 @@
 
 from smartgw_dns.doh_json import difference_json
 from smartgw_dns.zones.catalog import Catalog
-from smartgw_dns.zones.changes import Differences, Effect, compare_whole
+from smartgw_dns.zones.changes import Differences, Effect, compare_zone_presence
 from smartgw_dns.zones.zone import type_text
 from tests.support.dns.zones import zone
 
-ABOVE = zone("www A 192.0.2.1\nwww.sub A 192.0.2.2\nmail.sub MX 1 www\n*.sub A 192.0.2.9\n")
-SUB = zone("www A 192.0.2.2\nnew A 192.0.2.4\n", "sub.z.")
+PARENT_ZONE = zone("www A 192.0.2.1\nwww.sub A 192.0.2.2\nmail.sub MX 1 www\n*.sub A 192.0.2.9\n")
+CHILD_ZONE = zone("www A 192.0.2.2\nnew A 192.0.2.4\n", "sub.z.")
 
 
-def told(differences: Differences) -> tuple[list[str], list[str]]:
+def changed_names(differences: Differences) -> tuple[list[str], list[str]]:
     """Return the names and types of the direct and indirect changes."""
     own, others = (
-        [f"{difference_json(d)['name']} {type_text(d.rdtype)}" for d in some]
-        for some in (differences.own, differences.others)
+        [f"{difference_json(d)['name']} {type_text(d.rdtype)}" for d in group]
+        for group in (differences.own, differences.others)
     )
     return own, others
 
 
-def test_a_new_zone_takes_names_over_from_the_one_above() -> None:
+def test_new_zone_takes_over_names_from_its_parent() -> None:
     """8.6: the affected names are reported."""
-    found = compare_whole(Catalog.of([ABOVE]), None, SUB)
-    assert told(found) == (
+    found = compare_zone_presence(Catalog.of([PARENT_ZONE]), None, CHILD_ZONE)
+    assert changed_names(found) == (
         ["sub.z. NS", "sub.z. SOA", "new.sub.z. A"],
         ["*.sub.z. A", "mail.sub.z. MX"],
     )
@@ -37,19 +37,19 @@ def test_a_new_zone_takes_names_over_from_the_one_above() -> None:
     assert found.complete
 
 
-def test_a_zone_that_ends_leaves_names_to_the_one_above() -> None:
+def test_deleted_zone_returns_names_to_its_parent() -> None:
     """8.6: without a parent zone, its names are refused."""
-    both = Catalog.of([ABOVE, SUB])
-    own, others = told(compare_whole(both, SUB, None))
+    both = Catalog.of([PARENT_ZONE, CHILD_ZONE])
+    own, others = changed_names(compare_zone_presence(both, CHILD_ZONE, None))
     assert own == ["sub.z. NS", "sub.z. SOA", "new.sub.z. A"]
     assert others == ["*.sub.z. A", "mail.sub.z. MX"]
-    alone = compare_whole(Catalog.of([SUB]), SUB, None)
-    assert alone.others == ()
-    assert {difference_json(d)["after"]["status"] for d in alone.own} == {"REFUSED"}
+    without_parent = compare_zone_presence(Catalog.of([CHILD_ZONE]), CHILD_ZONE, None)
+    assert without_parent.others == ()
+    assert {difference_json(d)["after"]["status"] for d in without_parent.own} == {"REFUSED"}
 
 
-def test_a_large_zone_is_told_in_part() -> None:
+def test_large_zone_report_is_truncated() -> None:
     """8.6: the list of changes is bounded and flagged as incomplete."""
     large = zone("".join(f"h{n} A 192.0.2.1\n" for n in range(600)))
-    found = compare_whole(Catalog(), None, large)
+    found = compare_zone_presence(Catalog(), None, large)
     assert (len(found.own), found.complete) == (500, False)

@@ -10,7 +10,7 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw_dns.encoded_answer import write, write_for
+from smartgw_dns.encoded_answer import write, encode_for_name
 from smartgw_dns.respond import Responder
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Answer, Catalog
@@ -18,7 +18,7 @@ from tests.support.dns.zones import NS, SOA, wire
 from tests.support.dns.zones import zone as zone_of
 
 
-def test_all_record_types_are_written_so_that_everybody_can_read_them() -> None:
+def test_all_record_types_are_encoded_portably() -> None:
     """8.4: only RFC 1035 types use name compression in rdata (RFC 3597 4)."""
     zone = master.read(
         f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}"
@@ -35,10 +35,10 @@ def test_all_record_types_are_written_so_that_everybody_can_read_them() -> None:
 
 
 @pytest.mark.parametrize(("kind", "rdata"), [("A", "192.0.2.{}"), ("MX", "{} mail.many.z.")])
-def test_long_answers_are_whole(kind: str, rdata: str) -> None:
+def test_long_answers_are_complete(kind: str, rdata: str) -> None:
     """8.4: covers large RRsets and long names, which dnspython encodes slowly."""
     expected = {rdata.format(number) for number in range(200)}
-    many = "".join(f"many {kind} {one}\n" for one in expected)
+    many = "".join(f"many {kind} {value}\n" for value in expected)
     text = f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}{many}alias CNAME many\nd DNAME few\nx.few TXT x\n"
     responder = Responder(bytes(32), 0, lambda: 0.0)
     responder.catalog = Catalog.of([master.read(text, b"\x01z\0")])
@@ -51,7 +51,7 @@ def test_long_answers_are_whole(kind: str, rdata: str) -> None:
     for name in ("many.z.", "alias.z."):
         *_, last = ask(name)
         assert last.name.to_text() == "many.z."
-        assert {one.to_text() for one in last} == expected
+        assert {value.to_text() for value in last} == expected
     long = "a." * 100
     assert [rrset.to_text() for rrset in ask(f"{long}d.z.")] == [
         "d.z. 300 IN DNAME few.z.",
@@ -59,7 +59,7 @@ def test_long_answers_are_whole(kind: str, rdata: str) -> None:
     ]
 
 
-def test_signatures_of_several_types_stand_in_one_answer() -> None:
+def test_signatures_of_several_types_share_an_answer() -> None:
     """8.3: RRSIG and SIG records form one RRset each (RFC 4034 3)."""
     signed = "8 2 300 20300101000000 20200101000000 1 z. AAAA"
     text = "".join(f"a RRSIG {kind} {signed}\n" for kind in ("A", "MX", "TXT"))
@@ -86,22 +86,22 @@ def test_signatures_of_several_types_stand_in_one_answer() -> None:
         ("x.missing.z.", ("A", "DS", "TYPE65280"), 1),
     ],
 )
-def test_answers_are_like_by_what_serves_them(
+def test_rate_limit_groups_answers_by_source(
     name: str, rdtypes: tuple[str, ...], accounts: int
 ) -> None:
     """8.4: all query types for one alias share a rate limit."""
     zone = zone_of("a A 192.0.2.1\na MX 1 a\nalias CNAME a\n*.w CNAME a\nd DNAME a\nc NS n.\n")
     catalog, key = Catalog.of([zone]), wire(name)
     found = {
-        write_for(catalog, zone, zone.place(key), key, dns.rdatatype.from_text(rdtype))[0].account
+        encode_for_name(catalog, zone, zone.match(key), key, dns.rdatatype.from_text(rdtype))[0].account
         for rdtype in rdtypes
     }
     assert len(found) == accounts
 
 
-def test_what_a_message_cannot_hold_is_left_out() -> None:
+def test_oversized_answer_is_truncated() -> None:
     """8.4: additional records are dropped first without TC, then all with TC."""
-    answer, qname = many(2_400, "host{number} A 192.0.2.1\n")
+    answer, qname = mx_answer(2_400, "host{number} A 192.0.2.1\n")
     found = write(answer, qname, "account")
     assert (found.flags & 0x0200, found.counts) == (0, (2_400, 1, 0))
     assert len(found.body) <= 65_535 - 12 - len(qname) - 4
@@ -111,7 +111,7 @@ def test_what_a_message_cannot_hold_is_left_out() -> None:
     assert (found.flags & 0x0200, found.counts, found.body) == (0x0200, (0, 0, 0), b"")
 
 
-def many(count: int, more: str) -> tuple[Answer, bytes]:
+def mx_answer(count: int, more: str) -> tuple[Answer, bytes]:
     """Return an answer with `count` MX records, and the query name."""
     lines = (
         f"m MX {number} host{number}\n" + more.format(number=number) for number in range(count)

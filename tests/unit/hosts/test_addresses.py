@@ -14,7 +14,7 @@ from smartgw_hosts.protocol.addresses import (
     Endpoint,
     endpoints,
     parse_address,
-    permitted,
+    check_host_ip,
 )
 from tests.support.paths import DATA_DIR
 
@@ -209,7 +209,7 @@ def test_only_a_canonical_ip_is_one(host: str, ip: str | None) -> None:
 def test_embedded_ipv4_is_judged_too(ip: str, stands_for: str) -> None:
     """2.5: embedded IPv4 forms are checked by the address actually dialed."""
     elsewhere = IPv4Network("0.0.0.0/0").address_exclude(IPv4Network(stands_for))
-    refusal = permitted(ip, 80, [*elsewhere, IPv6Network("::/0")], _NOTHING_OWN)
+    refusal = check_host_ip(ip, 80, [*elsewhere, IPv6Network("::/0")], _NOTHING_OWN)
     assert refusal is not None
     assert f"stands for {stands_for}, which" in refusal
 
@@ -228,9 +228,9 @@ def test_embedded_ipv4_is_judged_too(ip: str, stands_for: str) -> None:
 )
 def test_embedded_ipv4_needs_both_networks(ip: str) -> None:
     """2.5: both the IPv6 address and its embedded IPv4 address must be in host_networks."""
-    assert permitted(ip, 80, [*_TEN, IPv6Network("::/0")], _NOTHING_OWN) is None
+    assert check_host_ip(ip, 80, [*_TEN, IPv6Network("::/0")], _NOTHING_OWN) is None
     for networks in ([IPv6Network("::/0")], _TEN):
-        assert "host_networks" in (permitted(ip, 80, networks, _NOTHING_OWN) or "")
+        assert "host_networks" in (check_host_ip(ip, 80, networks, _NOTHING_OWN) or "")
 
 
 @pytest.mark.parametrize(
@@ -258,7 +258,7 @@ def test_embedded_ipv4_needs_both_networks(ip: str) -> None:
 def test_never_permitted(ip: str, reason: str) -> None:
     """2.5: some addresses are forbidden regardless of host_networks."""
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
-    assert reason in (permitted(ip, 80, everything, _NOTHING_OWN) or "permitted")
+    assert reason in (check_host_ip(ip, 80, everything, _NOTHING_OWN) or "permitted")
 
 
 @pytest.mark.parametrize(
@@ -283,7 +283,7 @@ def test_own_listeners_are_never_dialed(
 ) -> None:
     """2.5: listeners of this gateway or of any gateway in the directory are never dialed."""
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
-    refusal = permitted(ip, port, everything, frozenset([own]))
+    refusal = check_host_ip(ip, port, everything, frozenset([own]))
     assert (refusal is not None) == is_own
     if refusal is not None:
         assert "own" in refusal
@@ -292,20 +292,20 @@ def test_own_listeners_are_never_dialed(
 def test_an_own_address_that_is_a_name_is_a_mistake_of_ours() -> None:
     """2.5: a hostname would never match, so it would protect nothing."""
     with pytest.raises(ValueError, match="gateway"):
-        permitted("10.0.0.5", 80, _TEN, frozenset([("gateway", 80)]))
+        check_host_ip("10.0.0.5", 80, _TEN, frozenset([("gateway", 80)]))
 
 
 @given(st.ip_addresses(v=4))
 def test_ipv4_is_permitted_exactly_inside(ip: IPv4Address) -> None:
     """2.5: an ordinary IPv4 address is permitted exactly when it is in host_networks."""
-    assert (permitted(str(ip), 80, _TEN, _NOTHING_OWN) is None) == (ip in _TEN[0])
-    assert permitted(str(ip), 80, [], _NOTHING_OWN) is not None
+    assert (check_host_ip(str(ip), 80, _TEN, _NOTHING_OWN) is None) == (ip in _TEN[0])
+    assert check_host_ip(str(ip), 80, [], _NOTHING_OWN) is not None
 
 
 @given(st.ip_addresses(v=6) | st.ip_addresses(v=4).map(lambda ip: IPv6Address(int(ip))))
 def test_no_ipv6_reaches_ipv4_unseen(ip: IPv6Address) -> None:
     """2.5: every embedding that the standard library knows is checked."""
-    refusal = permitted(str(ip), 80, [IPv6Network("::/0")], _NOTHING_OWN)
+    refusal = check_host_ip(str(ip), 80, [IPv6Network("::/0")], _NOTHING_OWN)
     if ip.ipv4_mapped or ip.sixtofour or ip.teredo:
         assert refusal is not None
 

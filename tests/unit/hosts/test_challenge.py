@@ -18,7 +18,7 @@ from smartgw_hosts.protocol.challenge import (
     ChallengeResponder,
     Proof,
     Verdict,
-    judge,
+    verify_response,
     request,
     signed_bytes,
 )
@@ -70,8 +70,8 @@ def test_a_host_proves_its_key() -> None:
     """2.1: the host signs the challenge, and the gateway accepts the signature."""
     status, body = _ask(_responder())
     assert status == 200
-    assert judge(_ASKED, status, body) == Verdict(Proof.OK)
-    assert judge(_ASKED, status, body).ok
+    assert verify_response(_ASKED, status, body) == Verdict(Proof.OK)
+    assert verify_response(_ASKED, status, body).ok
     assert set(json.loads(body)) == {"host", "signature"}
 
 
@@ -105,7 +105,7 @@ def test_every_field_is_bound(changed: dict[str, Any]) -> None:
     assert signed_bytes(asked) != signed_bytes(_ASKED)
     status, body = _ask(_responder())
     renamed = json.dumps({**json.loads(body), "host": asked.host_id}).encode()
-    assert judge(asked, status, renamed).reason is Proof.BAD_SIGNATURE
+    assert verify_response(asked, status, renamed).reason is Proof.BAD_SIGNATURE
 
 
 def test_what_is_signed_can_be_read_in_one_way_only() -> None:
@@ -147,7 +147,7 @@ def test_a_relayed_challenge_is_not_signed(responder: ChallengeResponder, fault:
     status, body = _ask(responder)
     assert status == 403
     assert fault in json.loads(body)["error"]
-    assert judge(_ASKED, status, body).reason is Proof.REFUSED
+    assert verify_response(_ASKED, status, body).reason is Proof.REFUSED
 
 
 def test_the_announced_address_is_the_one_of_now() -> None:
@@ -307,7 +307,7 @@ def test_what_is_not_signed_uses_up_no_nonce() -> None:
 
 def test_the_memory_for_nonces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """1.8: memory stays bounded, and a flood does not block legitimate challenges."""
-    monkeypatch.setattr(challenge_module, "NONCES", 8)
+    monkeypatch.setattr(challenge_module, "MAX_NONCES", 8)
     responder = _responder()
     for number in range(100):
         asked = replace(_ASKED, nonce=number.to_bytes(32, "big"))
@@ -340,7 +340,7 @@ def test_the_memory_for_nonces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 )
 def test_other_answers_are_no_proof(status: int, body: bytes, reason: Proof) -> None:
     """1.5: a failed verification reports its reason."""
-    verdict = judge(_ASKED, status, body)
+    verdict = verify_response(_ASKED, status, body)
     assert verdict.reason is reason
     assert not verdict.ok
     assert verdict.detail.isprintable()
@@ -348,7 +348,7 @@ def test_other_answers_are_no_proof(status: int, body: bytes, reason: Proof) -> 
 
 def test_the_remedy_is_named_where_no_sdk_answers() -> None:
     """1.5: the SDK never returns 404, so a 404 means that it is missing."""
-    assert "SDK" in judge(_ASKED, 404, b"").detail
+    assert "SDK" in verify_response(_ASKED, 404, b"").detail
 
 
 def test_an_answer_in_another_spelling_is_no_proof() -> None:
@@ -358,10 +358,10 @@ def test_an_answer_in_another_spelling_is_no_proof() -> None:
     lenient = text[:-1] + chr(ord(text[-1]) + 1)
     for spelled in (text + "==", text + "\n", " " + text, lenient, signature.hex()):
         answer = json.dumps({"host": "h1", "signature": spelled}).encode()
-        assert judge(_ASKED, 200, answer).reason in (Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
+        assert verify_response(_ASKED, 200, answer).reason in (Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
     answer = json.dumps({"host": "h1", "signature": text}).encode()
-    assert judge(_ASKED, 200, answer).ok
-    assert judge(_ASKED, 200, answer + b" " * 4096).reason is Proof.BAD_ANSWER
+    assert verify_response(_ASKED, 200, answer).ok
+    assert verify_response(_ASKED, 200, answer + b" " * 4096).reason is Proof.BAD_ANSWER
 
 
 def test_a_signature_of_another_context_is_no_proof() -> None:
@@ -369,13 +369,13 @@ def test_a_signature_of_another_context_is_no_proof() -> None:
     for context in (b"smartgw/bus/announce/v1", b"smartgw/challenge/v2"):
         signature = _ALICE.sign(context, signed_bytes(_ASKED))
         answer = json.dumps({"host": "h1", "signature": encode64(signature)}).encode()
-        assert judge(_ASKED, 200, answer).reason is Proof.BAD_SIGNATURE
+        assert verify_response(_ASKED, 200, answer).reason is Proof.BAD_SIGNATURE
 
 
 def test_what_a_host_says_cannot_deceive_a_reader() -> None:
     """11.3: the text is truncated and escaped before it reaches logs or status."""
     body = json.dumps({"error": "x\n\x1b[2J\u202e" + "y" * 3000}).encode()
-    detail = judge(_ASKED, 403, body).detail
+    detail = verify_response(_ASKED, 403, body).detail
     assert detail.isprintable()
     assert detail.isascii()
     assert len(detail) < 300
@@ -384,7 +384,7 @@ def test_what_a_host_says_cannot_deceive_a_reader() -> None:
 @given(st.integers(100, 599) | st.just(200), st.binary(max_size=200))
 def test_judge_never_raises(status: int, body: bytes) -> None:
     """1.5: any upstream response produces a verdict."""
-    assert not judge(_ASKED, status, body).ok
+    assert not verify_response(_ASKED, status, body).ok
 
 
 _json = st.recursive(
@@ -407,7 +407,7 @@ def test_the_responder_never_raises(body: bytes, fields: list[tuple[bytes, bytes
     assert status in (200, 400, 403, 405, 409)
     assert ("signature" in json.loads(answer)) == (status == 200)
     if status == 200:
-        assert judge(_ASKED, status, answer).ok
+        assert verify_response(_ASKED, status, answer).ok
 
 
 def test_a_challenge_out_of_its_form_cannot_be_made() -> None:

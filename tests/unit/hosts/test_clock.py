@@ -16,8 +16,8 @@ def test_a_clock_that_was_set_right() -> None:
     """1.7: If a host rejects the timestamp and the wall clock has moved, it is used."""
     clock = IssueClock()
     issued = clock.offset(100.0, 5000.0)
-    assert not clock.doubted(issued, 110.0, 5010.2), "nothing else to try"
-    assert clock.doubted(issued, 120.0, 8620.0)
+    assert not clock.try_other_offset(issued, 110.0, 5010.2), "nothing else to try"
+    assert clock.try_other_offset(issued, 120.0, 8620.0)
     assert clock.now_ms(120.0, 8620.0) == 8_620_000
 
 
@@ -26,7 +26,7 @@ def test_many_proofs_under_way_when_the_clock_was_set_right() -> None:
     clock = IssueClock()
     issued = clock.offset(100.0, 5000.0)
     for _ in range(64):
-        assert clock.doubted(issued, 120.0, 8620.0)
+        assert clock.try_other_offset(issued, 120.0, 8620.0)
         assert clock.now_ms(120.0, 8620.0) == 8_620_000
 
 
@@ -34,11 +34,11 @@ def test_a_host_that_lies() -> None:
     """1.7: A host that rejects a correct timestamp costs other hosts at most one attempt."""
     clock = IssueClock()
     right = clock.offset(100.0, 5000.0)
-    assert clock.doubted(right, 110.0, 8610.0), "the lie, while the wall clock is wrong"
+    assert clock.try_other_offset(right, 110.0, 8610.0), "the lie, while the wall clock is wrong"
     assert clock.now_ms(110.0, 8610.0) == 8_610_000
     wrong = clock.offset(110.0, 8610.0)
     for _ in range(2):
-        assert clock.doubted(wrong, 111.0, 8611.0), "an honest host refuses that"
+        assert clock.try_other_offset(wrong, 111.0, 8611.0), "an honest host refuses that"
         assert clock.now_ms(111.0, 8611.0) == 5_011_000
 
 

@@ -13,7 +13,7 @@ from smartgw_hosts.ownership.clusters import (
     MAX_CLUSTERS,
     Cluster,
     ClusterList,
-    ClusterListFault,
+    ClusterListReason,
     ClusterState,
     Gateway,
     ListRefused,
@@ -43,7 +43,7 @@ def text(*entries: Any, **members: Any) -> bytes:
 
 def refused(data: bytes, *, by_hand: bool = False) -> ListRefused:
     with pytest.raises(ListRefused) as caught:
-        parse(data, by_hand=by_hand)
+        parse(data, strict=by_hand)
     assert len(str(caught.value)) < 400
     assert str(caught.value).isascii()
     return caught.value
@@ -82,7 +82,7 @@ def test_a_list_says_all_of_each_cluster() -> None:
     assert found.voters == ("eu", "us")
     assert found.get("us") == found.clusters[1]
     gateways = [gateway for cluster in found.clusters for gateway in cluster.gateways]
-    assert [gateway.by_address for gateway in gateways] == [True, True, False]
+    assert [gateway.is_ip_address for gateway in gateways] == [True, True, False]
     assert found.get("asia") is None
 
 
@@ -119,7 +119,7 @@ def test_what_a_gateway_tells_is_read_back(
         for number, cluster_id in enumerate(ids, 1)
     ]
     found = parse(text(*entries, affinity=affinity, failover=failover))
-    assert parse(found.text(), by_hand=True) == found
+    assert parse(found.text(), strict=True) == found
     random.shuffle(entries)
     assert parse(text(*entries, affinity=affinity, failover=failover)).text() == found.text()
 
@@ -127,17 +127,17 @@ def test_what_a_gateway_tells_is_read_back(
 @pytest.mark.parametrize(
     ("data", "fault"),
     [
-        (b"", ClusterListFault.NOT_JSON),
-        (b"<html>502</html>", ClusterListFault.NOT_JSON),
-        (b"[]", ClusterListFault.NOT_JSON),
-        (b'{"clusters": [], "clusters": []}', ClusterListFault.NOT_JSON),
-        (b"[" * 100_000, ClusterListFault.NOT_JSON),
-        (b"{}", ClusterListFault.MALFORMED),
-        (b'{"clusters": {}}', ClusterListFault.MALFORMED),
-        (b'{"clusters": [7]}', ClusterListFault.MALFORMED),
-        (b" " * MAX_BYTES + b"{}", ClusterListFault.TOO_LARGE),
-        ('{"clusters": [], "note": "é"}'.encode(), ClusterListFault.NOT_ASCII),
-        (text(*({} for _ in range(MAX_CLUSTERS + 1))), ClusterListFault.TOO_LARGE),
+        (b"", ClusterListReason.NOT_JSON),
+        (b"<html>502</html>", ClusterListReason.NOT_JSON),
+        (b"[]", ClusterListReason.NOT_JSON),
+        (b'{"clusters": [], "clusters": []}', ClusterListReason.NOT_JSON),
+        (b"[" * 100_000, ClusterListReason.NOT_JSON),
+        (b"{}", ClusterListReason.MALFORMED),
+        (b'{"clusters": {}}', ClusterListReason.MALFORMED),
+        (b'{"clusters": [7]}', ClusterListReason.MALFORMED),
+        (b" " * MAX_BYTES + b"{}", ClusterListReason.TOO_LARGE),
+        ('{"clusters": [], "note": "é"}'.encode(), ClusterListReason.NOT_ASCII),
+        (text(*({} for _ in range(MAX_CLUSTERS + 1))), ClusterListReason.TOO_LARGE),
         (
             # With explicit ports, the serialized list is longer than the input.
             text(
@@ -146,25 +146,25 @@ def test_what_a_gateway_tells_is_read_back(
                     for n in range(1, 200)
                 )
             ).replace(b" ", b""),
-            ClusterListFault.TOO_LARGE,
+            ClusterListReason.TOO_LARGE,
         ),
-        (text(entry("a", 1), affinity="yes"), ClusterListFault.MALFORMED),
-        (text(entry("a", 1), failover=None), ClusterListFault.MALFORMED),
-        (text(entry("a", 1), epoch="0" * 16), ClusterListFault.WRONG_EPOCH),
-        (text(entry("a", 1), epoch=7), ClusterListFault.WRONG_EPOCH),
-        (text(entry("a", 1), entry("a", 2)), ClusterListFault.DUPLICATE),
-        (text(entry("a", 1), entry("b", 1, keys=[key(2).text])), ClusterListFault.DUPLICATE),
-        (text(entry("a", 1), entry("b", 2, keys=[key(1).text])), ClusterListFault.DUPLICATE),
-        (text(entry("a", 1, keys=[key(1).text, key(1).value.hex()])), ClusterListFault.DUPLICATE),
-        (text(entry("a", 1, gateways=["https://g", "https://G:443/"])), ClusterListFault.DUPLICATE),
+        (text(entry("a", 1), affinity="yes"), ClusterListReason.MALFORMED),
+        (text(entry("a", 1), failover=None), ClusterListReason.MALFORMED),
+        (text(entry("a", 1), epoch="0" * 16), ClusterListReason.WRONG_EPOCH),
+        (text(entry("a", 1), epoch=7), ClusterListReason.WRONG_EPOCH),
+        (text(entry("a", 1), entry("a", 2)), ClusterListReason.DUPLICATE),
+        (text(entry("a", 1), entry("b", 1, keys=[key(2).text])), ClusterListReason.DUPLICATE),
+        (text(entry("a", 1), entry("b", 2, keys=[key(1).text])), ClusterListReason.DUPLICATE),
+        (text(entry("a", 1, keys=[key(1).text, key(1).value.hex()])), ClusterListReason.DUPLICATE),
+        (text(entry("a", 1, gateways=["https://g", "https://G:443/"])), ClusterListReason.DUPLICATE),
     ],
     ids=lambda value: (
-        str(value) if isinstance(value, ClusterListFault) else value[:40].decode("latin-1")
+        str(value) if isinstance(value, ClusterListReason) else value[:40].decode("latin-1")
     ),
 )
-def test_a_list_is_refused_as_a_whole(data: bytes, fault: ClusterListFault) -> None:
+def test_a_list_is_refused_as_a_whole(data: bytes, fault: ClusterListReason) -> None:
     """4.3: malformed, duplicate, oversized or non-ASCII lists are refused as a whole."""
-    assert refused(data).fault is fault
+    assert refused(data).reason is fault
 
 
 @pytest.mark.parametrize(
@@ -213,7 +213,7 @@ def test_a_list_is_refused_as_a_whole(data: bytes, fault: ClusterListFault) -> N
 def test_a_malformed_cluster_refuses_the_list(members: dict[str, Any]) -> None:
     """4.3: the error gives the location, and no part of the list is applied."""
     told = refused(text(entry("good", 1), entry("bad", 2) | members))
-    assert told.fault is ClusterListFault.MALFORMED
+    assert told.reason is ClusterListReason.MALFORMED
     assert str(told).startswith("clusters[1]")
 
 
@@ -222,7 +222,7 @@ def test_a_missing_member_refuses_the_list() -> None:
     for name in ("id", "gateways", "keys", "state"):
         less = entry("a", 1)
         del less[name]
-        assert refused(text(less)).fault is ClusterListFault.MALFORMED
+        assert refused(text(less)).reason is ClusterListReason.MALFORMED
 
 
 def test_a_person_misspells_and_a_validator_is_later() -> None:
@@ -243,7 +243,7 @@ def test_any_bytes_are_a_list_or_refused(data: bytes) -> None:
 
 def test_the_cache_of_owners_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """4.1: owners are cached for every route, and the cache cannot grow for ever."""
-    monkeypatch.setattr("smartgw_hosts.ownership.clusters._OWNERS_KEPT", 8)
+    monkeypatch.setattr("smartgw_hosts.ownership.clusters._MAX_CACHED_OWNERS", 8)
     found = parse(text(entry("a", 1), entry("b", 2)))
     for number in range(100):
         assert found.owner(f"app-{number}") == owner(f"app-{number}", ["a", "b"])

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_hosts.protocol.enrollment import (
-    MAX_LOOSE,
+    MAX_MULTI_WILDCARD_PATTERNS,
     Enrollment,
     EnrollmentError,
     check_patterns,
@@ -170,6 +170,6 @@ def _stands_for(pattern: str, app: str) -> bool:
 
 def test_few_patterns_may_have_several_stars() -> None:
     """1.4: each one is tried against every announced app."""
-    assert check_patterns(("*a*",) * MAX_LOOSE + ("a*",) * 500)
+    assert check_patterns(("*a*",) * MAX_MULTI_WILDCARD_PATTERNS + ("a*",) * 500)
     with pytest.raises(ValueError, match="more than one"):
-        check_patterns(("*a*",) * (MAX_LOOSE + 1))
+        check_patterns(("*a*",) * (MAX_MULTI_WILDCARD_PATTERNS + 1))

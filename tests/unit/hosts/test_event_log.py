@@ -8,22 +8,22 @@ from hypothesis import settings
 
 from smartgw_hosts.protocol.challenge import Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.messages import MessageFault, MessageKind
+from smartgw_hosts.protocol.messages import RejectionReason, MessageKind
 from smartgw_hosts.registry.event_log import (
     FORMAT,
     Input,
     Player,
     RecordedInput,
     RecordedPool,
-    TapeRefused,
-    beginning,
+    InvalidRecording,
+    begin_entry,
     encode,
     read,
 )
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import Action, KnownHost
-from tests.support.hosts.bus_messages import CLUSTER, WALL, Speaker
-from tests.support.hosts.pool import BAD, Playbook, enrollment, verify
+from tests.support.hosts.bus_messages import CLUSTER, WALL_CLOCK_START, SimulatedHost
+from tests.support.hosts.pool import BAD, PoolDriver, enrollment, only_verify_action
 from tests.support.hosts.pool_machine import SETTINGS, PoolMachine
 
 
@@ -49,7 +49,7 @@ class RecordedMachine(PoolMachine):
         super().__init__()
         self.noted: list[Input] = []
         self.pool = RecordedPool(CLUSTER, SETTINGS, self.noted.append)
-        self.noted.append(beginning(self.pool, 0.0, WALL, "start"))
+        self.noted.append(begin_entry(self.pool, 0.0, WALL_CLOCK_START, "start"))
 
     def teardown(self) -> None:
         """1.9: A recorded stream can be replayed, from its start or from any later dump."""
@@ -62,45 +62,45 @@ class RecordedMachine(PoolMachine):
         for start in (len(lines) // 3, len(lines) // 2):
             middle, actions = played(lines[: start + 1])
             so_far = len(actions)
-            begin = beginning(middle, 0.0, WALL, "full")
+            begin = begin_entry(middle, 0.0, WALL_CLOCK_START, "full")
             pool, actions = played(lines_of([begin, *self.noted[start + 1 :]]))
             assert actions == expected[so_far:]
             assert pool.records() == self.pool.records()
             assert pool.dump() == self.pool.dump()
-            assert pool._stranger_bytes == self.pool._stranger_bytes
+            assert pool._unenrolled_bytes == self.pool._unenrolled_bytes
 
 
 RecordedMachine.TestCase.settings = settings(stateful_step_count=40)
 TestTape = RecordedMachine.TestCase
 
 
-class Recorded(Playbook):
+class Recorded(PoolDriver):
     """A playbook whose pool is recorded."""
 
     def __init__(self, *enrollments: Enrollment) -> None:
         super().__init__()
         self.noted: list[Input] = []
         self.pool = RecordedPool(CLUSTER, None, self.noted.append)
-        self.noted.append(beginning(self.pool, 0.0, WALL, "start"))
-        self.pool.enroll(enrollments, 0.0, WALL)
+        self.noted.append(begin_entry(self.pool, 0.0, WALL_CLOCK_START, "start"))
+        self.pool.enroll(enrollments, 0.0, WALL_CLOCK_START)
 
 
 @pytest.fixture
 def lines() -> list[bytes]:
     """A recording with every kind of input."""
-    play = Recorded(enrollment(apps=("shop", "blög*"), expires=WALL + 500), enrollment("h2"))
-    first, second = Speaker(apps=("shop", "blög\u2028s", "no")), Speaker("h2")
-    play.pool.restore([KnownHost("h2", 100, second.describe())], 0.0, WALL)
-    play.routed(first, 0.5)
-    play.pool.refuse(MessageFault.MALFORMED)
+    play = Recorded(enrollment(apps=("shop", "blög*"), expires=WALL_CLOCK_START + 500), enrollment("h2"))
+    first, second = SimulatedHost(apps=("shop", "blög\u2028s", "no")), SimulatedHost("h2")
+    play.pool.restore([KnownHost("h2", 100, second.describe())], 0.0, WALL_CLOCK_START)
+    play.add_healthy_host(first, 0.5)
+    play.pool.refuse(RejectionReason.MALFORMED)
     play.tick(1.0)
-    ticket = verify(play.pool.suspect("h1", 1.5)).ticket
+    ticket = only_verify_action(play.pool.suspect("h1", 1.5)).ticket
     play.pool.verdict(ticket, Verdict(BAD.reason, 'said "no"'), 2.1)
-    play.pool.bus_lost(3.0)
-    play.pool.bus_answered(3.5, 3.6)
+    play.pool.nats_lost(3.0)
+    play.pool.nats_answered(3.5, 3.6)
     play.pool.stalled(12.0, 20.0)
-    play.say(replace(first, sequence=50), MessageKind.LEAVE, 21.0)
-    play.say(Speaker("stranger"), MessageKind.HEARTBEAT, 21.0)
+    play.publish(replace(first, sequence=50), MessageKind.LEAVE, 21.0)
+    play.publish(SimulatedHost("stranger"), MessageKind.HEARTBEAT, 21.0)
     play.tick(22.0)
     kinds = {entry[0] for entry in play.noted}
     assert len(kinds) == 11, kinds
@@ -113,7 +113,7 @@ def test_every_line_is_json(lines: list[bytes]) -> None:
     assert b"".join(lines).count(b"\n") == len(lines)
     entries = list(read(lines))
     assert [entry.line for entry in entries] == list(range(1, len(lines) + 1))
-    assert entries[-1].wall == WALL + 22.0
+    assert entries[-1].wall == WALL_CLOCK_START + 22.0
 
 
 def test_a_message_is_kept_as_it_came(lines: list[bytes]) -> None:
@@ -141,41 +141,41 @@ def test_any_altered_byte_is_told(lines: list[bytes]) -> None:
             altered[index] ^= 1
             if altered[index] == 10:
                 continue
-            with pytest.raises(TapeRefused, match=f"line {number}: "):
+            with pytest.raises(InvalidRecording, match=f"line {number}: "):
                 list(read([*lines[: number - 1], bytes(altered), *lines[number:]]))
 
 
 def test_missing_and_moved_lines_are_told(lines: list[bytes]) -> None:
     """1.9: missing and reordered lines are detected."""
-    with pytest.raises(TapeRefused, match="line 4: "):
+    with pytest.raises(InvalidRecording, match="line 4: "):
         list(read([*lines[:3], *lines[4:]]))
-    with pytest.raises(TapeRefused, match="line 3: "):
+    with pytest.raises(InvalidRecording, match="line 3: "):
         list(read([lines[0], lines[1], lines[3], lines[2], *lines[4:]]))
-    with pytest.raises(TapeRefused, match="not the start"):
+    with pytest.raises(InvalidRecording, match="not the start"):
         list(read(lines[1:]))
-    with pytest.raises(TapeRefused, match="line 1: "):
+    with pytest.raises(InvalidRecording, match="line 1: "):
         list(read([b"\x00\xff\n"]))
-    with pytest.raises(TapeRefused, match="line 1: "):
+    with pytest.raises(InvalidRecording, match="line 1: "):
         list(read([b"[" * 100_000 + b"\n"]))
 
 
 def test_of_another_version(lines: list[bytes]) -> None:
     """1.9: recording from another version is rejected."""
-    begin = list(beginning(Pool(CLUSTER), 0.0, WALL, "start"))
+    begin = list(begin_entry(Pool(CLUSTER), 0.0, WALL_CLOCK_START, "start"))
     begin[3] = FORMAT + 1
-    with pytest.raises(TapeRefused, match="but this version reads format"):
+    with pytest.raises(InvalidRecording, match="but this version reads format"):
         played(lines_of([tuple(begin)]))
-    with pytest.raises(TapeRefused, match="cannot be replayed"):
-        Player().play(RecordedInput(7, WALL, ("dance", 1.0)))
-    with pytest.raises(TapeRefused, match="line 1: cannot be replayed"):
+    with pytest.raises(InvalidRecording, match="cannot be replayed"):
+        Player().play(RecordedInput(7, WALL_CLOCK_START, ("dance", 1.0)))
+    with pytest.raises(InvalidRecording, match="line 1: cannot be replayed"):
         Player().play(
-            RecordedInput(1, WALL, ("begin", 0.0, WALL, FORMAT, "c1", {}, {"hosts": 1}, ""))
+            RecordedInput(1, WALL_CLOCK_START, ("begin", 0.0, WALL_CLOCK_START, FORMAT, "c1", {}, {"hosts": 1}, ""))
         )
 
 
 def test_a_later_beginning_replaces_all(lines: list[bytes]) -> None:
     """1.9: A restarted gateway starts over in the same recording."""
     fresh = Recorded(enrollment("h9"))
-    fresh.say(Speaker("h9"), MessageKind.ANNOUNCE)
+    fresh.publish(SimulatedHost("h9"), MessageKind.ANNOUNCE)
     pool, _ = played([*lines, *lines_of(fresh.noted)])
     assert [record.host_id for record in pool.records()] == ["h9"]

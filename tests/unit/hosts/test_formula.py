@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.ownership.clusters import epoch, owner, place, sorted_ids
+from smartgw_hosts.ownership.clusters import epoch, owner, owner_index, sorted_ids
 from tests.support.paths import DATA_DIR
 
 CASES: dict[str, Any] = json.loads((DATA_DIR / "owner.json").read_text())
@@ -25,7 +25,7 @@ def test_vectors(vector: dict[str, Any], count: str) -> None:
     ids = CASES["clusters"][count]
     app_id = vector["app_id"]
     assert hashlib.sha256(app_id.encode()).hexdigest()[:8] == vector["sha256_first4"]
-    assert place(app_id, int(count)) == vector["index"][count]
+    assert owner_index(app_id, int(count)) == vector["index"][count]
     assert owner(app_id, reversed(ids)) == ids[vector["index"][count]]
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.guard import GRACE, Accept, Guard, NotOwner, app_line, app_of, is_write
+from smartgw_hosts.guard import LIST_GRACE_SECONDS, Accept, Guard, NotOwner, app_line, app_for_request, is_write
 from smartgw_hosts.ownership.clusters import ClusterList, owner, parse
 from smartgw_hosts.protocol.identity import Identity
 
@@ -37,14 +37,14 @@ def guarding(clusters: ClusterList | None = None, age: float = 0.0) -> Guard:
     """Return a guard for a host in c1 that received its list at second 100."""
     guard = Guard("c1")
     if clusters is not None:
-        guard.take(clusters, 100.0, age)
+        guard.update(clusters, 100.0, age)
     return guard
 
 
 def test_our_own_write() -> None:
     """4.8: owner accepts the write."""
     guard = guarding(listed(*IDS))
-    assert guard.judge(OURS, 100.0) is Accept.SURE
+    assert guard.check(OURS, 100.0) is Accept.SURE
     assert guard.owner_of(OURS, 100.0) == "c1"
 
 
@@ -52,10 +52,10 @@ def test_a_write_for_another_cluster() -> None:
     """4.8: a non-owner returns 421 with the owner and epoch, marked as an SDK response."""
     clusters = listed(*IDS)
     guard = guarding(clusters)
-    refused = guard.judge(THEIRS, 100.0)
+    refused = guard.check(THEIRS, 100.0)
     assert isinstance(refused, NotOwner)
     assert (refused.owner, refused.epoch) == (owner(THEIRS, IDS), clusters.epoch)
-    assert refused.field == (
+    assert refused.header == (
         b"x-smartgw-owner",
         f"{refused.owner}; epoch={refused.epoch}".encode(),
     )
@@ -71,36 +71,36 @@ def test_any_app(app: str, count: int, place: int) -> None:
     ids = [f"c{n}" for n in range(count)]
     own = ids[place % count]
     guard = Guard(own)
-    guard.take(listed(*ids), 0.0)
-    judged = guard.judge(app, 0.0)
+    guard.update(listed(*ids), 0.0)
+    judged = guard.check(app, 0.0)
     assert (judged is Accept.SURE) == (owner(app, ids) == own)
 
 
 def test_without_a_list() -> None:
     """4.8: a host without a list accepts the write and flags it."""
     guard = guarding()
-    assert guard.judge(THEIRS, 100.0) is Accept.UNSURE
+    assert guard.check(THEIRS, 100.0) is Accept.UNSURE
     assert guard.owner_of(THEIRS, 100.0) is None
     assert guard.counters == {"refused": 0, "unsure": 1}
 
 
 def test_without_affinity() -> None:
     """4.2, 4.8: where the directory switches affinity off, every cluster may write."""
-    assert guarding(listed(*IDS, affinity=False)).judge(THEIRS, 100.0) is Accept.SURE
+    assert guarding(listed(*IDS, affinity=False)).check(THEIRS, 100.0) is Accept.SURE
 
 
 def test_an_empty_list() -> None:
     """4.4: with no active clusters in the list, the owner is immediately unknown."""
     for clusters in (ClusterList(()), listed("c2", gone=("c2",))):
         guard = guarding(listed(*IDS))
-        guard.take(clusters, 101.0)
-        assert guard.judge(THEIRS, 101.0) is Accept.UNSURE
+        guard.update(clusters, 101.0)
+        assert guard.check(THEIRS, 101.0) is Accept.UNSURE
 
 
 def test_a_cluster_that_is_gone_or_not_listed() -> None:
     """4.1, 4.8: hosts of such a cluster own no apps."""
     for clusters in (listed("c1", "c2", gone=("c1",)), listed("c2")):
-        judged = guarding(clusters).judge(OURS, 100.0)
+        judged = guarding(clusters).check(OURS, 100.0)
         assert isinstance(judged, NotOwner)
         assert judged.owner == "c2"
 
@@ -108,48 +108,48 @@ def test_a_cluster_that_is_gone_or_not_listed() -> None:
 def test_grace() -> None:
     """4.4: if no gateway is reachable, the last list is used for 30 s; then writes are flagged."""
     guard = guarding(listed(*IDS))
-    assert isinstance(guard.judge(THEIRS, 1e6), NotOwner)
-    guard.failed()
-    assert isinstance(guard.judge(THEIRS, 100.0 + GRACE - 0.1), NotOwner)
-    assert guard.judge(THEIRS, 100.0 + GRACE) is Accept.UNSURE
-    assert guard.owner_of(THEIRS, 100.0 + GRACE) is None
-    guard.take(listed(*IDS), 200.0)
-    assert isinstance(guard.judge(THEIRS, 200.0), NotOwner)
+    assert isinstance(guard.check(THEIRS, 1e6), NotOwner)
+    guard.start_grace_period()
+    assert isinstance(guard.check(THEIRS, 100.0 + LIST_GRACE_SECONDS - 0.1), NotOwner)
+    assert guard.check(THEIRS, 100.0 + LIST_GRACE_SECONDS) is Accept.UNSURE
+    assert guard.owner_of(THEIRS, 100.0 + LIST_GRACE_SECONDS) is None
+    guard.update(listed(*IDS), 200.0)
+    assert isinstance(guard.check(THEIRS, 200.0), NotOwner)
 
 
 def test_grace_counts_from_the_origin() -> None:
     """4.4: the grace period is shared with the gateway rather than restarted."""
     guard = guarding(listed(*IDS), age=20.0)
-    guard.failed()
-    assert isinstance(guard.judge(THEIRS, 109.9), NotOwner)
-    assert guard.judge(THEIRS, 110.0) is Accept.UNSURE
+    guard.start_grace_period()
+    assert isinstance(guard.check(THEIRS, 109.9), NotOwner)
+    assert guard.check(THEIRS, 110.0) is Accept.UNSURE
 
 
 def test_as_unsure_as_our_gateway() -> None:
     """4.4, 4.8: hosts accept writes once the gateway serves locally."""
     guard = guarding(listed(*IDS))
-    guard.forget()
-    assert guard.judge(THEIRS, 100.0) is Accept.UNSURE
+    guard.clear()
+    assert guard.check(THEIRS, 100.0) is Accept.UNSURE
 
 
 def test_the_only_cluster() -> None:
     """4.3: without a directory there are no other clusters, and nothing is flagged."""
     guard = guarding(listed(*IDS))
-    guard.alone()
-    assert guard.judge(THEIRS, 100.0) is Accept.SURE
+    guard.set_standalone()
+    assert guard.check(THEIRS, 100.0) is Accept.SURE
     assert guard.owner_of(THEIRS, 100.0) == "c1"
-    guard.take(listed(*IDS), 101.0)
-    assert isinstance(guard.judge(THEIRS, 101.0), NotOwner)
-    guard.alone()
-    guard.forget()
-    assert guard.judge(THEIRS, 102.0) is Accept.UNSURE
+    guard.update(listed(*IDS), 101.0)
+    assert isinstance(guard.check(THEIRS, 101.0), NotOwner)
+    guard.set_standalone()
+    guard.clear()
+    assert guard.check(THEIRS, 102.0) is Accept.UNSURE
 
 
 def test_an_app_that_is_none() -> None:
     """4.8: invalid app ID has no owner."""
     with pytest.raises(ValueError, match="app id"):
         guarding(listed(*IDS)).owner_of("", 100.0)
-    assert guarding(listed(*IDS)).judge(None, 100.0) is Accept.UNSURE
+    assert guarding(listed(*IDS)).check(None, 100.0) is Accept.UNSURE
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "MKCOL", "get", "TRACE"])
@@ -186,7 +186,7 @@ def test_app_of_a_request(
     fields: list[tuple[bytes, bytes]], apps: list[str], app: str | None
 ) -> None:
     """4.8: the app comes from the gateway's header, the only local app or the hostname."""
-    assert app_of(fields, apps) == app
+    assert app_for_request(fields, apps) == app
 
 
 @given(st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=60))
@@ -195,4 +195,4 @@ def test_any_app_id_can_be_named(app: str) -> None:
     name, _, value = app_line(app).partition(b": ")
     assert value.decode().isprintable()
     assert b" " not in value
-    assert app_of([(name, value)], ["other"]) == app
+    assert app_for_request([(name, value)], ["other"]) == app

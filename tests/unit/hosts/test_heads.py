@@ -14,16 +14,16 @@ from smartgw_hosts.http.heads import (
     HTTP_11,
     LINE_BYTES,
     MARK,
-    NOTED,
+    CAPTURED,
     PASS,
     Bounds,
-    FieldNames,
+    HeaderClassifier,
     MessageRefused,
     check_partial,
     is_token,
     parse_request,
 )
-from tests.support.hosts.heads import HOST, LINE, TCHAR, kind, parse, refused
+from tests.support.hosts.heads import HOST, REQUEST_LINE, TCHAR, header_kind, parse, rejection_status
 
 # ---- the request line ----
 
@@ -108,7 +108,7 @@ def test_method_and_target_pass(method: bytes, target: bytes) -> None:
 )
 def test_broken_request_lines(line: bytes) -> None:
     """R36: a malformed request line is rejected, never repaired."""
-    assert refused(line, HOST) == 400
+    assert rejection_status(line, HOST) == 400
 
 
 @pytest.mark.parametrize(
@@ -117,8 +117,8 @@ def test_broken_request_lines(line: bytes) -> None:
 )
 def test_other_versions(version: bytes, status: int) -> None:
     """3.5 (RFC 9110 15.6.6): a well-formed but unsupported version gets a 505."""
-    assert refused(b"GET / " + version, HOST) == status
-    assert refused(b"PRI * HTTP/2.0") == 505
+    assert rejection_status(b"GET / " + version, HOST) == status
+    assert rejection_status(b"PRI * HTTP/2.0") == 505
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_absolute_form(method: bytes, target: bytes, sent_on: bytes, authority: 
 )
 def test_no_absolute_form(target: bytes) -> None:
     """3.2: a target that is neither a path nor an http URL with a host is refused."""
-    assert refused(b"GET " + target + b" HTTP/1.1", HOST) == 400
+    assert rejection_status(b"GET " + target + b" HTTP/1.1", HOST) == 400
 
 
 def test_asterisk_form() -> None:
@@ -201,10 +201,10 @@ def test_asterisk_form() -> None:
         (b"Host: a\rHost: b",),
     ],
 )
-@pytest.mark.parametrize("line", [LINE, b"GET http://a.example/ HTTP/1.1"])
+@pytest.mark.parametrize("line", [REQUEST_LINE, b"GET http://a.example/ HTTP/1.1"])
 def test_not_exactly_one_host(line: bytes, lines: tuple[bytes, ...]) -> None:
     """3.2: HTTP/1.1 needs exactly one Host, with an absolute-form target too: else 400."""
-    assert refused(line, *lines) == 400
+    assert rejection_status(line, *lines) == 400
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ def test_not_exactly_one_host(line: bytes, lines: tuple[bytes, ...]) -> None:
 )
 def test_invalid_host_beside_absolute_form(host: bytes) -> None:
     """3.2: an invalid Host is a 400 (RFC 9112 3.2), though the target's authority would win."""
-    assert refused(b"GET http://a.example/ HTTP/1.1", b"Host: " + host) == 400
+    assert rejection_status(b"GET http://a.example/ HTTP/1.1", b"Host: " + host) == 400
 
 
 @pytest.mark.parametrize("host", [b"a", b"A.Example.:8080", b"[::1]:80", b"127.0.0.1", b"a_b:"])
@@ -227,8 +227,8 @@ def test_valid_host_beside_absolute_form(host: bytes) -> None:
 
 def test_http10_host() -> None:
     """3.2: HTTP/1.0 needs a host as well, from Host or from an absolute-form target."""
-    assert refused(b"GET / HTTP/1.0") == 400
-    assert refused(b"GET / HTTP/1.0", HOST, HOST) == 400
+    assert rejection_status(b"GET / HTTP/1.0") == 400
+    assert rejection_status(b"GET / HTTP/1.0", HOST, HOST) == 400
     assert parse(b"GET / HTTP/1.0", HOST).authority == b"a.example"
     request = parse(b"GET http://b/ HTTP/1.0", b"X-A: 1", b"X-Mark: 1")
     assert request.authority == b"b"
@@ -243,9 +243,9 @@ def test_http10_host() -> None:
 def test_every_byte(byte: int) -> None:
     """R36: a name is a token, a value has no control character; each of 256 bytes is tried."""
     sly = bytes([byte])
-    in_name = refused(LINE, HOST, b"X" + sly + b"A: 1")
+    in_name = rejection_status(REQUEST_LINE, HOST, b"X" + sly + b"A: 1")
     assert in_name == (0 if sly in TCHAR or sly == b":" else 400)
-    in_value = refused(LINE, HOST, b"X-A: 1" + sly + b"2")
+    in_value = rejection_status(REQUEST_LINE, HOST, b"X-A: 1" + sly + b"2")
     assert in_value == (0 if byte == 9 or 32 <= byte != 127 else 400)
     assert (sly in LINE_BYTES) == (in_value == 0)
 
@@ -259,19 +259,19 @@ def test_broken_field_lines(line: bytes, place: int) -> None:
     """R36: a space before the colon, a missing colon or name, or folding gets a 400."""
     lines = [HOST, b"X-A: 1"]
     lines.insert(place, line)
-    assert refused(LINE, *lines) == 400
+    assert rejection_status(REQUEST_LINE, *lines) == 400
 
 
 def test_values_pass_unchanged() -> None:
     """3.5: header order, duplicates, spelling and whitespace are preserved."""
     lines = [b"x-a:1", b"X-A:  2 ", HOST, b"X-a:", b"X:: :", b"X-B: \xe4\xff", b"X-A:\t3"]
-    assert parse(LINE, *lines).lines == lines
+    assert parse(REQUEST_LINE, *lines).lines == lines
 
 
 def test_kinds() -> None:
     """3.5: headers are noted, marked or dropped by name; `_` is treated as `-` and dropped."""
     request = parse(
-        LINE,
+        REQUEST_LINE,
         b"X-Read: 1",
         HOST,
         b"X-Drop: 1",
@@ -284,14 +284,14 @@ def test_kinds() -> None:
         b"X_Other: 4",
         b"x-mark: 5",
     )
-    assert request.noted == {NOTED: b"1, 2"}
+    assert request.captured == {CAPTURED: b"1, 2"}
     assert request.lines == [HOST, b"X-Mark: 1", b"X-MARK: 2", b"X_Other: 4", b"x-mark: 5"]
     assert request.marked == [1, 2, 4]
 
 
 def test_names_stay_few() -> None:
     """3.11: made-up names use bounded memory, and long names are not cached."""
-    names = FieldNames(kind, bound=10)
+    names = HeaderClassifier(header_kind, max_entries=10)
     for number in range(1000):
         assert names[b"X-%d" % number] == PASS
         assert len(names.kinds) <= 10
@@ -304,15 +304,15 @@ def test_names_stay_few() -> None:
 
 def test_lines_stay_few_and_only_valid_ones_are_known() -> None:
     """3.11: malformed lines are rejected every time."""
-    names = FieldNames(kind, bound=10)
+    names = HeaderClassifier(header_kind, max_entries=10)
     for number in range(1000):
-        assert names.of_line(b"X-Mark: %d" % number) == MARK
+        assert names.classify_line(b"X-Mark: %d" % number) == MARK
         assert 0 < len(names.lines) <= 10
-    assert names.of_line(long := b"X: " + b"y" * 1000) == PASS
+    assert names.classify_line(long := b"X: " + b"y" * 1000) == PASS
     assert long not in names.lines
     for line in (b"X-Mark: 999\n", b"X-Mark: \0", b"X-Mark", b"X-Mark : 1", b"") * 2:
         with pytest.raises(MessageRefused):
-            names.of_line(line)
+            names.classify_line(line)
 
 
 @given(st.binary(max_size=8))
@@ -328,17 +328,17 @@ def test_bounds() -> None:
     """3.11: the limits are a 32 KiB head, 100 headers, a 16 KiB line and an 8 KiB target."""
     target = b"/" + b"a" * 8191
     assert parse(b"GET " + target + b" HTTP/1.1", HOST).target == target
-    assert refused(b"GET " + target + b"a HTTP/1.1", HOST) == 414
+    assert rejection_status(b"GET " + target + b"a HTTP/1.1", HOST) == 414
     field = b"X: " + b"a" * 16381
-    assert parse(LINE, HOST, field).lines[1] == field
-    assert refused(LINE, HOST, field + b"a") == 431
-    assert len(parse(LINE, HOST, *[b"X: 1"] * 99).lines) == 100
-    assert refused(LINE, HOST, *[b"X: 1"] * 100) == 431
-    head = [LINE, HOST, field, b"Y: "]
+    assert parse(REQUEST_LINE, HOST, field).lines[1] == field
+    assert rejection_status(REQUEST_LINE, HOST, field + b"a") == 431
+    assert len(parse(REQUEST_LINE, HOST, *[b"X: 1"] * 99).lines) == 100
+    assert rejection_status(REQUEST_LINE, HOST, *[b"X: 1"] * 100) == 431
+    head = [REQUEST_LINE, HOST, field, b"Y: "]
     rest = 32_768 - len(b"\r\n".join(head))
-    assert refused(*head[:-1], head[-1] + b"a" * rest) == 0
-    assert refused(*head[:-1], head[-1] + b"a" * (rest + 1)) == 431
-    assert refused(*head, *[b"X: 1"] * 200) == 431
+    assert rejection_status(*head[:-1], head[-1] + b"a" * rest) == 0
+    assert rejection_status(*head[:-1], head[-1] + b"a" * (rest + 1)) == 431
+    assert rejection_status(*head, *[b"X: 1"] * 200) == 431
 
 
 # ---- incomplete heads ----
@@ -376,7 +376,7 @@ def test_every_beginning_of_a_good_head() -> None:
     target = b"/" + b"a" * 19
     head = b"POST " + target + b" HTTP/1.1\r\nHost: a\r\nX-A: 1\r\nContent-Length: 3"
     bounds = Bounds(head=len(head), fields=3, field_line=17, target=len(target))
-    assert parse_request(head, FieldNames(kind), bounds).length == 3
+    assert parse_request(head, HeaderClassifier(header_kind), bounds).length == 3
     whole = head + b"\r\n\r\n"
     for end in range(len(whole)):
         check_partial(whole[:end], bounds)
@@ -384,7 +384,7 @@ def test_every_beginning_of_a_good_head() -> None:
         check_partial(whole[:-1] + b"x", Bounds(head=len(head) - 1))
 
 
-SLY = st.sampled_from([b"\r\n", b"\r", b"\n", b" ", b"\t", b":", b"\0", b"Host: a", LINE, b"\xff"])
+SLY = st.sampled_from([b"\r\n", b"\r", b"\n", b" ", b"\t", b":", b"\0", b"Host: a", REQUEST_LINE, b"\xff"])
 HEADS = st.lists(SLY | st.binary(max_size=6), max_size=12).map(b"".join)
 
 
@@ -392,7 +392,7 @@ HEADS = st.lists(SLY | st.binary(max_size=6), max_size=12).map(b"".join)
 def test_nothing_but_refusals(head: bytes, cut: int) -> None:
     """3.5: any input is parsed or rejected with a valid status."""
     for call in (
-        lambda: parse_request(head, FieldNames(kind), Bounds()),
+        lambda: parse_request(head, HeaderClassifier(header_kind), Bounds()),
         lambda: check_partial(head[:cut], Bounds()),
     ):
         status = 400
@@ -407,7 +407,7 @@ def test_nothing_but_refusals(head: bytes, cut: int) -> None:
 def test_partial_is_no_stricter(head: bytes) -> None:
     """3.5: a head whose prefix is rejected is also rejected when complete."""
     try:
-        parse_request(head, FieldNames(kind), Bounds())
+        parse_request(head, HeaderClassifier(header_kind), Bounds())
     except MessageRefused:
         return
     for end in range(len(head) + 1):
@@ -443,11 +443,11 @@ def test_a_head_is_read_alike_however_often_its_fields_came(
     heads: list[tuple[bytes, bytes, list[bytes]]],
 ) -> None:
     """3.5: header cache does not affect parsing."""
-    names = FieldNames(kind)
+    names = HeaderClassifier(header_kind)
     for line, first, fields in heads + heads[:1] * 2:
         head = b"\r\n".join([line, first, *fields])
         read = []
-        for known in (names, FieldNames(kind)):
+        for known in (names, HeaderClassifier(header_kind)):
             try:
                 request = parse_request(head, known, Bounds())
                 read.append(tuple(getattr(request, name) for name in request.__slots__))
@@ -459,7 +459,7 @@ def test_a_head_is_read_alike_however_often_its_fields_came(
 @pytest.mark.parametrize("head", [b"Host: a\r\nX-A: 1", b"X-A: 1\r\nHost: a"])
 def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
     """3.5: this holds wherever Host appears; Node.js and wrk may send it last."""
-    names = FieldNames(kind)
+    names = HeaderClassifier(header_kind)
     first = parse_request(b"GET /1 HTTP/1.1\r\n" + head, names, Bounds())
     names.lines.clear()
     second = parse_request(b"GET /2 HTTP/1.1\r\n" + head, names, Bounds())
@@ -476,7 +476,7 @@ def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
 )
 def test_known_fields_need_exactly_one_host(valid: bytes, other: bytes) -> None:
     """3.5, RFC 9112 3.2: a cache hit must not skip the Host count check."""
-    names = FieldNames(kind)
+    names = HeaderClassifier(header_kind)
     parse_request(b"GET / HTTP/1.1\r\n" + valid, names, Bounds())
     with pytest.raises(MessageRefused, match="Host header"):
         parse_request(b"GET / HTTP/1.1\r\n" + other, names, Bounds())

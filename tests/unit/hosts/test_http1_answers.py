@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.http.heads import CHUNKED, NOTED, UNTIL_CLOSE, Bounds, FieldNames, MessageRefused
+from smartgw_hosts.http.heads import CHUNKED, CAPTURED, UNTIL_CLOSE, Bounds, HeaderClassifier, MessageRefused
 from smartgw_hosts.http.heads import parse_response as parse
-from tests.support.hosts.heads import TCHAR, answer, answer_refused, kind
+from tests.support.hosts.heads import TCHAR, parse_response_lines, is_response_rejected, header_kind
 
 OK = b"HTTP/1.1 200 OK"
 
@@ -30,7 +30,7 @@ OK = b"HTTP/1.1 200 OK"
 )
 def test_status_line(line: bytes, status: int, phrase: bytes) -> None:
     """3.5: the status and phrase are preserved, always with a space after the code (RFC 9112 4)."""
-    head = answer(line)
+    head = parse_response_lines(line)
     assert (head.status, head.phrase) == (status, phrase)
 
 
@@ -49,7 +49,7 @@ def test_status_line(line: bytes, status: int, phrase: bytes) -> None:
 )
 def test_broken_status_lines(line: bytes) -> None:
     """3.6: a malformed status line results in a 502."""
-    assert answer_refused(line, b"Content-Length: 0")
+    assert is_response_rejected(line, b"Content-Length: 0")
 
 
 @pytest.mark.parametrize(
@@ -81,14 +81,14 @@ def test_broken_status_lines(line: bytes) -> None:
 )
 def test_framing(line: bytes, lines: list[bytes], length: int, keeps: bool) -> None:
     """3.6: framing follows RFC 9112 6.3, and a connection with doubtful framing is not reused."""
-    head = answer(line, *lines)
+    head = parse_response_lines(line, *lines)
     assert (head.length, head.keep_alive) == (length, keeps)
 
 
 @pytest.mark.parametrize("line", [b"Content-Length: 5", b"Transfer-Encoding: chunked", b"X: 1"])
 def test_head_has_no_body(line: bytes) -> None:
     """3.5: a HEAD response has no body but keeps the Content-Length of the GET response."""
-    head = answer(OK, line, method=b"HEAD")
+    head = parse_response_lines(OK, line, method=b"HEAD")
     assert (head.length, head.keep_alive) == (0, True)
     assert head.lines == ([] if line[:1] == b"T" else [line])
 
@@ -125,8 +125,8 @@ def test_head_has_no_body(line: bytes) -> None:
 @pytest.mark.parametrize("line", [OK, b"HTTP/1.1 304 Not Modified", b"HTTP/1.1 103 x"])
 def test_broken_answers(line: bytes, method: bytes, lines: tuple[bytes, ...]) -> None:
     """R41: an ambiguous length, coding or header line results in a specific 502."""
-    assert answer_refused(line, *lines, method=method)
-    assert answer_refused(line, b"X-A: 1", *lines, method=method)
+    assert is_response_rejected(line, *lines, method=method)
+    assert is_response_rejected(line, b"X-A: 1", *lines, method=method)
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_broken_answers(line: bytes, method: bytes, lines: tuple[bytes, ...]) ->
 )
 def test_what_a_proxy_has_to_mend(lines: tuple[bytes, ...], passed: list[bytes]) -> None:
     """3.6: spaces before colons are removed and folds joined (RFC 9112 5.1, 5.2)."""
-    assert answer(OK, *lines).lines == passed
+    assert parse_response_lines(OK, *lines).lines == passed
 
 
 @pytest.mark.parametrize(
@@ -159,27 +159,27 @@ def test_what_a_proxy_has_to_mend(lines: tuple[bytes, ...], passed: list[bytes])
 def test_a_faulty_field_is_named(line: bytes, reason: str) -> None:
     """3.6: error names the invalid header."""
     with pytest.raises(MessageRefused) as refused:
-        answer(OK, b"X-A: 1", line)
+        parse_response_lines(OK, b"X-A: 1", line)
     assert refused.value.reason == reason
-    assert answer_refused(OK, b" folded: onto nothing")
+    assert is_response_rejected(OK, b" folded: onto nothing")
 
 
 @pytest.mark.parametrize("status", [b"100", b"102", b"103", b"105", b"199", b"101"])
 @pytest.mark.parametrize("line", [b"Content-Length: 6", b"Transfer-Encoding: chunked"])
 def test_interim_answers_with_a_body(status: bytes, line: bytes) -> None:
     """3.6: the framing is ambiguous, because llhttp would read a body."""
-    assert answer_refused(b"HTTP/1.1 " + status + b" x", line)
-    assert not answer_refused(b"HTTP/1.1 " + status + b" x", b"Content-Length: 0")
+    assert is_response_rejected(b"HTTP/1.1 " + status + b" x", line)
+    assert not is_response_rejected(b"HTTP/1.1 " + status + b" x", b"Content-Length: 0")
 
 
 def test_coding_in_http10() -> None:
     """3.6: HTTP/1.0 has no transfer codings, so the framing is ambiguous."""
-    assert answer_refused(b"HTTP/1.0 200 OK", b"Transfer-Encoding: chunked")
+    assert is_response_rejected(b"HTTP/1.0 200 OK", b"Transfer-Encoding: chunked")
 
 
 def test_lines() -> None:
     """3.5: order and duplicates are kept; hop-by-hop and nominated headers are removed."""
-    head = answer(
+    head = parse_response_lines(
         OK,
         b"X-Mark: 1",
         b"Upgrade: h2c",
@@ -200,7 +200,7 @@ def test_lines() -> None:
         *(b"Content-Length: 1", b"X-MARK: 4"),
     ]
     assert [head.lines[place][:6].lower() for place in head.marked] == [b"x-mark"] * 3
-    assert head.noted == {NOTED: b"r"}
+    assert head.captured == {CAPTURED: b"r"}
     assert head.upgrade == ()
 
 
@@ -215,7 +215,7 @@ def test_no_length_where_there_is_no_body(
     correct.
     """
     length = b"Content-Length: 0"
-    head = answer(b"HTTP/1.1 204 x", *before, length, *behind, b"Connection: " + options)
+    head = parse_response_lines(b"HTTP/1.1 204 x", *before, length, *behind, b"Connection: " + options)
     named = {option.strip() for option in options.split(b",")}
     kept = [line for line in before + behind if line[:6] != b"X-Read"]
     kept = [line for line in kept if line.partition(b":")[0].lower() not in named]
@@ -235,25 +235,25 @@ def test_no_length_where_there_is_no_body(
 )
 def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) -> None:
     """3.6: bytes are relayed only after a correct 101, which HTTP/1.0 does not have."""
-    assert answer(line, *lines).upgrade == upgrade
+    assert parse_response_lines(line, *lines).upgrade == upgrade
 
 
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte(byte: int) -> None:
     """3.6: all 256 byte values are tried; names are tokens and control characters never pass."""
     sly = bytes([byte])
-    assert answer_refused(OK, b"X" + sly + b"A: 1") != (sly in TCHAR or sly == b":")
-    assert answer_refused(OK, b"X: " + sly) != (byte == 9 or 32 <= byte != 127)
-    assert answer_refused(OK + sly) != (byte == 9 or 32 <= byte != 127)
+    assert is_response_rejected(OK, b"X" + sly + b"A: 1") != (sly in TCHAR or sly == b":")
+    assert is_response_rejected(OK, b"X: " + sly) != (byte == 9 or 32 <= byte != 127)
+    assert is_response_rejected(OK + sly) != (byte == 9 or 32 <= byte != 127)
 
 
 def test_bounds() -> None:
     """3.11: responses are limited to a 32 KiB head, 100 headers and a 16 KiB line."""
-    assert len(answer(OK, *[b"X: 1"] * 100).lines) == 100
-    assert answer_refused(OK, *[b"X: 1"] * 101)
-    assert not answer_refused(OK, b"X: " + b"a" * 16_381)
-    assert answer_refused(OK, b"X: " + b"a" * 16_382)
-    assert answer_refused(OK, *[b"X: " + b"a" * 16_000] * 3)
+    assert len(parse_response_lines(OK, *[b"X: 1"] * 100).lines) == 100
+    assert is_response_rejected(OK, *[b"X: 1"] * 101)
+    assert not is_response_rejected(OK, b"X: " + b"a" * 16_381)
+    assert is_response_rejected(OK, b"X: " + b"a" * 16_382)
+    assert is_response_rejected(OK, *[b"X: " + b"a" * 16_000] * 3)
 
 
 SLY = st.sampled_from([b"\r\n", b"\r", b"\n", b" ", b":", b"\0", b"HTTP/1.1 ", b"200", b"\xff"])
@@ -264,7 +264,7 @@ def test_nothing_but_refusals(head: bytes) -> None:
     """3.6: any response is parsed with a valid status or rejected."""
     status = 100
     with contextlib.suppress(MessageRefused):
-        status = parse(head, FieldNames(kind), Bounds(), b"GET").status
+        status = parse(head, HeaderClassifier(header_kind), Bounds(), b"GET").status
     assert 100 <= status <= 599
 
 
@@ -289,10 +289,10 @@ HEADS = [
 )
 def test_a_head_is_read_alike_however_often_it_came(answers: list[tuple[bytes, bytes]]) -> None:
     """3.5: cached results are identical and unaffected by mutation."""
-    names = FieldNames(kind)
+    names = HeaderClassifier(header_kind)
     for head, method in answers:
         read = []
-        for known in (names, FieldNames(kind)):
+        for known in (names, HeaderClassifier(header_kind)):
             try:
                 response = parse(head, known, Bounds(), method)
             except MessageRefused as refusal:
@@ -300,7 +300,7 @@ def test_a_head_is_read_alike_however_often_it_came(answers: list[tuple[bytes, b
                 continue
             read.append(tuple(copy(getattr(response, name)) for name in response.__slots__))
             response.lines.append(b"X-Ours: 1")
-            response.noted.clear()
+            response.captured.clear()
         assert read[0] == read[1]
 
 
@@ -308,5 +308,5 @@ def test_a_head_is_read_alike_however_often_it_came(answers: list[tuple[bytes, b
 def test_what_is_too_large_is_not_mended(line: bytes) -> None:
     """3.11: repairing an oversized head could be slow, so it is rejected."""
     with pytest.raises(MessageRefused) as refused:
-        answer(OK, b"X : 1", *[line + b"%d" % number for number in range(200)])
+        parse_response_lines(OK, b"X : 1", *[line + b"%d" % number for number in range(200)])
     assert refused.value.status == 431

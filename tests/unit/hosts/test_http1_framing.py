@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.http.heads import CHUNKED, NOTED
-from tests.support.hosts.heads import HOST, LINE, parse, refused
+from smartgw_hosts.http.heads import CHUNKED, CAPTURED
+from tests.support.hosts.heads import HOST, REQUEST_LINE, parse, rejection_status
 
 # ---- how the body is framed ----
 
@@ -49,7 +49,7 @@ def test_length(line: bytes, length: int) -> None:
 def test_no_length(value: bytes) -> None:
     """R35: a Content-Length that is not plain digits is a 400, in any spelling of the name."""
     for name in (b"Content-Length", b"content-LENGTH"):
-        assert refused(b"POST / HTTP/1.1", HOST, name + b": " + value) == 400
+        assert rejection_status(b"POST / HTTP/1.1", HOST, name + b": " + value) == 400
 
 
 @pytest.mark.parametrize(
@@ -75,9 +75,9 @@ def test_no_coding(value: bytes) -> None:
     if value == b"chunked ":
         assert parse(b"POST / HTTP/1.1", HOST, coding).length == CHUNKED
     else:
-        assert refused(b"POST / HTTP/1.1", HOST, coding) == 400
-    assert refused(b"POST / HTTP/1.1", HOST, b"Content-Length: 5", coding) == 400
-    assert refused(b"POST / HTTP/1.1", HOST, coding, b"Content-Length: 5") == 400
+        assert rejection_status(b"POST / HTTP/1.1", HOST, coding) == 400
+    assert rejection_status(b"POST / HTTP/1.1", HOST, b"Content-Length: 5", coding) == 400
+    assert rejection_status(b"POST / HTTP/1.1", HOST, coding, b"Content-Length: 5") == 400
 
 
 @pytest.mark.parametrize(
@@ -105,12 +105,12 @@ def test_no_coding(value: bytes) -> None:
 @pytest.mark.parametrize("version", [b"HTTP/1.1", b"HTTP/1.0"])
 def test_framed_twice_or_in_disguise(version: bytes, lines: tuple[bytes, ...]) -> None:
     """R34: duplicate, conflicting and obfuscated framing headers are rejected."""
-    assert refused(b"POST / " + version, HOST, *lines) == 400
+    assert rejection_status(b"POST / " + version, HOST, *lines) == 400
 
 
 def test_coding_in_http10() -> None:
     """R37: HTTP/1.0 has no transfer codings (RFC 9112 6.1), so the framing is ambiguous."""
-    assert refused(b"POST / HTTP/1.0", HOST, b"Transfer-Encoding: chunked") == 400
+    assert rejection_status(b"POST / HTTP/1.0", HOST, b"Transfer-Encoding: chunked") == 400
 
 
 def test_coding_does_not_pass() -> None:
@@ -127,17 +127,17 @@ def test_coding_does_not_pass() -> None:
 @pytest.mark.parametrize(
     ("line", "lines", "keeps"),
     [
-        (LINE, [], True),
-        (LINE, [b"Connection: close"], False),
-        (LINE, [b"connection:CLOSE"], False),
-        (LINE, [b"Connection: keep-alive"], True),
-        (LINE, [b"Connection: keep-alive, close"], False),
-        (LINE, [b"Connection: keep-alive", b"Connection: close"], False),
-        (LINE, [b"Connection: x,\tclose ,y"], False),
-        (LINE, [b"Connection: closed"], True),
-        (LINE, [b"Connection:"], True),
-        (LINE, [b"Connection: ,,"], True),
-        (LINE, [b"Proxy-Connection: close"], True),
+        (REQUEST_LINE, [], True),
+        (REQUEST_LINE, [b"Connection: close"], False),
+        (REQUEST_LINE, [b"connection:CLOSE"], False),
+        (REQUEST_LINE, [b"Connection: keep-alive"], True),
+        (REQUEST_LINE, [b"Connection: keep-alive, close"], False),
+        (REQUEST_LINE, [b"Connection: keep-alive", b"Connection: close"], False),
+        (REQUEST_LINE, [b"Connection: x,\tclose ,y"], False),
+        (REQUEST_LINE, [b"Connection: closed"], True),
+        (REQUEST_LINE, [b"Connection:"], True),
+        (REQUEST_LINE, [b"Connection: ,,"], True),
+        (REQUEST_LINE, [b"Proxy-Connection: close"], True),
         (b"GET / HTTP/1.0", [], False),
         (b"GET / HTTP/1.0", [b"Connection: Keep-Alive"], True),
         (b"GET / HTTP/1.0", [b"Connection: x, keep-alive"], True),
@@ -176,7 +176,7 @@ def test_nominated_fields(options: bytes, removed: list[bytes]) -> None:
     request = parse(b"POST / HTTP/1.1", *lines, b"X-Read: r", b"Connection: " + options)
     assert request.lines == [line for line in lines if line not in removed]
     assert request.length == 1
-    assert request.noted == {NOTED: b"r"}
+    assert request.captured == {CAPTURED: b"r"}
     marks = [line for line in request.lines if line.startswith(b"X-Mark")]
     assert [request.lines[place] for place in request.marked] == marks
 
@@ -184,7 +184,7 @@ def test_nominated_fields(options: bytes, removed: list[bytes]) -> None:
 def test_nominated_in_two_lines() -> None:
     """3.5: multiple Connection headers form one list (RFC 9110 5.3); empty ones are ignored."""
     connection = (b"Connection:", b"X-A: 1", b"Connection: X-A", b"X-B: 2", b"connection: x-b")
-    assert parse(LINE, HOST, *connection, b"X-C: 3").lines == [HOST, b"X-C: 3"]
+    assert parse(REQUEST_LINE, HOST, *connection, b"X-C: 3").lines == [HOST, b"X-C: 3"]
 
 
 NAMES = st.sampled_from([b"X-A", b"x-a", b"X-B", b"Cookie", b"X-Mark", b"X_A", b"Via"])
@@ -194,7 +194,7 @@ NAMES = st.sampled_from([b"X-A", b"x-a", b"X-B", b"Cookie", b"X-Mark", b"X_A", b
 def test_nomination_is_a_filter(sent: list[bytes], options: list[bytes]) -> None:
     """3.5: the other lines remain in order, and header indexes stay correct."""
     lines = [name + b": %d" % place for place, name in enumerate(sent)]
-    request = parse(LINE, *lines, HOST, b"Connection: " + b", ".join(options))
+    request = parse(REQUEST_LINE, *lines, HOST, b"Connection: " + b", ".join(options))
     named = {name.lower().replace(b"_", b"-") for name in options} - {b"via"}
     left = [
         line
@@ -208,13 +208,13 @@ def test_nomination_is_a_filter(sent: list[bytes], options: list[bytes]) -> None
 @pytest.mark.parametrize(
     ("line", "lines", "upgrade"),
     [
-        (LINE, [b"Connection: Upgrade", b"Upgrade: websocket"], (b"websocket",)),
-        (LINE, [b"Connection: keep-alive, upgrade", b"Upgrade: WebSocket"], (b"websocket",)),
-        (LINE, [b"Connection: upgrade", b"Upgrade: a, b/1"], (b"a", b"b/1")),
-        (LINE, [b"Connection: upgrade", b"Upgrade: a", b"Upgrade: b"], (b"a", b"b")),
-        (LINE, [b"Upgrade: websocket"], ()),
-        (LINE, [b"Connection: keep-alive", b"Upgrade: websocket"], ()),
-        (LINE, [b"Connection: upgrade"], ()),
+        (REQUEST_LINE, [b"Connection: Upgrade", b"Upgrade: websocket"], (b"websocket",)),
+        (REQUEST_LINE, [b"Connection: keep-alive, upgrade", b"Upgrade: WebSocket"], (b"websocket",)),
+        (REQUEST_LINE, [b"Connection: upgrade", b"Upgrade: a, b/1"], (b"a", b"b/1")),
+        (REQUEST_LINE, [b"Connection: upgrade", b"Upgrade: a", b"Upgrade: b"], (b"a", b"b")),
+        (REQUEST_LINE, [b"Upgrade: websocket"], ()),
+        (REQUEST_LINE, [b"Connection: keep-alive", b"Upgrade: websocket"], ()),
+        (REQUEST_LINE, [b"Connection: upgrade"], ()),
         (b"GET / HTTP/1.0", [b"Connection: upgrade", b"Upgrade: websocket"], ()),
     ],
 )
@@ -228,10 +228,10 @@ def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) ->
 @pytest.mark.parametrize(
     ("line", "lines", "expect"),
     [
-        (LINE, [], False),
-        (LINE, [b"Expect: 100-continue"], True),
-        (LINE, [b"expect:\t100-Continue "], True),
-        (LINE, [b"Expect: 100-continue", b"Expect: 100-continue"], True),
+        (REQUEST_LINE, [], False),
+        (REQUEST_LINE, [b"Expect: 100-continue"], True),
+        (REQUEST_LINE, [b"expect:\t100-Continue "], True),
+        (REQUEST_LINE, [b"Expect: 100-continue", b"Expect: 100-continue"], True),
         (b"GET / HTTP/1.0", [b"Expect: 100-continue"], False),
     ],
 )
@@ -245,6 +245,6 @@ def test_expect(line: bytes, lines: list[bytes], expect: bool) -> None:
 )
 def test_unknown_expectation(value: bytes) -> None:
     """R24: an unknown expectation gets a 417, or a 400 if the head is malformed."""
-    assert refused(LINE, HOST, b"Expect: " + value) == 417
-    assert refused(LINE, b"Expect: " + value, HOST, b"X : 1") == 400
-    assert refused(LINE, b"Expect: " + value) == 400
+    assert rejection_status(REQUEST_LINE, HOST, b"Expect: " + value) == 417
+    assert rejection_status(REQUEST_LINE, b"Expect: " + value, HOST, b"X : 1") == 400
+    assert rejection_status(REQUEST_LINE, b"Expect: " + value) == 400

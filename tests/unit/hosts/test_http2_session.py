@@ -24,7 +24,7 @@ _FIELDS = [(b":method", b"GET"), (b":scheme", b"http"), (b":authority", b"a"), (
 class Host(Http2ServerSession[Any]):
     """Responds to each request with as many bytes as the test chooses."""
 
-    def _begin(self, number: int, fields: Pairs, done: bool) -> None:
+    def _begin(self, number: int, headers: Pairs, done: bool) -> None:
         self._streams[number] = SimpleStream(number)
         self._h2.send_response(number, [(b":status", b"200")])
 
@@ -42,10 +42,10 @@ class Host(Http2ServerSession[Any]):
 class Requester(Http2ClientSession[Any]):
     """Sends requests with bodies."""
 
-    def _settle(self) -> None:
+    def _apply_settings(self) -> None:
         """Keep the default settings."""
 
-    def _rest(self) -> None:
+    def _on_streams_closed(self) -> None:
         raise AssertionError
 
     def count_flood(self) -> None:
@@ -64,7 +64,7 @@ class Requester(Http2ClientSession[Any]):
 def _send(session: Http2Session, h2: ngh2.Connection, stream: Any) -> bool:
     h2.send_data(stream.number, bytes(_PART))
     session.flush_soon()
-    session.hold_back(stream)
+    session.apply_backpressure(stream)
     return bool(stream.blocked)
 
 
@@ -98,7 +98,7 @@ async def test_a_stream_that_moves_is_not_paused_for_stuck_ones() -> None:
             pass
     for _ in range(5):
         assert not session.send(moving)
-        session.flush_queue.end()
+        session.flush_queue.flush_all()
     assert sum(map(len, sent)) > 5 * _PART
     session.pause_writing()
     assert session.send(moving)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id, dns_label
+from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id, is_dns_label
 
 
 @pytest.mark.parametrize("value", ["a", "A9", "0", "eu-west_1", "a-", "a_", "x" * 64])
@@ -94,4 +94,4 @@ def test_bad_app_ids_are_refused(value: object) -> None:
     ],
 )
 def test_dns_label(text: str, expected: bool) -> None:
-    assert dns_label(text) is expected
+    assert is_dns_label(text) is expected

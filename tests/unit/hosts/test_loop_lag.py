@@ -3,19 +3,19 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.registry.loop_lag import RECENT, Lag
+from smartgw_hosts.registry.loop_lag import RECENT_SECONDS, Lag
 
 
 def test_most_and_recent() -> None:
     """1.7: A stall counts as recent for a few seconds and stays in the maximum."""
     lag = Lag()
-    assert lag.recent(0.0) == lag.most == 0.0
-    lag.note(12.0, 100.0)
-    lag.note(0.01, 100.25)
+    assert lag.recent(0.0) == lag.maximum == 0.0
+    lag.record(12.0, 100.0)
+    lag.record(0.01, 100.25)
     assert lag.recent(101.0) == 12.0
-    assert lag.recent(100.0 + RECENT + 0.1) == 0.01
+    assert lag.recent(100.0 + RECENT_SECONDS + 0.1) == 0.01
     assert lag.recent(200.0) == 0.0
-    assert lag.most == 12.0
+    assert lag.maximum == 12.0
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 20)), max_size=50))
@@ -24,7 +24,7 @@ def test_recent_is_the_most_of_the_last_seconds(notes: list[tuple[float, float]]
     lag, now, all_of_them = Lag(), 0.0, []
     for passed, seconds in notes:
         now += passed
-        lag.note(seconds, now)
+        lag.record(seconds, now)
         all_of_them.append((now, seconds))
-        assert lag.recent(now) == max(s for at, s in all_of_them if at >= now - RECENT)
-        assert len(lag._falling) <= len(all_of_them)
+        assert lag.recent(now) == max(s for at, s in all_of_them if at >= now - RECENT_SECONDS)
+        assert len(lag._peaks) <= len(all_of_them)

@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_hosts.protocol.messages import (
-    APPS,
-    PAYLOAD_BYTES,
-    BusMessageRefused,
+    MAX_APPS_PER_HOST,
+    MAX_PAYLOAD_BYTES,
+    HostMessageRefused,
     Description,
     Message,
-    MessageFault,
+    RejectionReason,
     MessageKind,
     decode,
     encode,
@@ -21,10 +21,10 @@ from smartgw_hosts.protocol.messages import (
 )
 from tests.support.hosts.bus_messages import (
     CLUSTER,
-    Speaker,
-    altered,
+    SimulatedHost,
+    with_description,
     identity_of,
-    members_of,
+    message_fields,
     sign_raw,
 )
 
@@ -59,8 +59,8 @@ def messages() -> st.SearchStrategy[Message]:
     )
 
 
-def refusal(subject: str, payload: bytes) -> MessageFault:
-    with pytest.raises(BusMessageRefused) as caught:
+def refusal(subject: str, payload: bytes) -> RejectionReason:
+    with pytest.raises(HostMessageRefused) as caught:
         decode(subject, payload, cluster=CLUSTER)
     assert str(caught.value).isprintable()
     assert str(caught.value).isascii()
@@ -82,7 +82,7 @@ def test_every_changed_byte_is_noticed(message: Message, data: st.DataObject) ->
     at = data.draw(st.integers(0, len(payload) - 1))
     changed = bytearray(payload)
     changed[at] ^= data.draw(st.integers(1, 255))
-    with pytest.raises(BusMessageRefused):
+    with pytest.raises(HostMessageRefused):
         decode(subject, bytes(changed), cluster=CLUSTER).check(H1.public_key)
 
 
@@ -91,37 +91,37 @@ def test_no_bytes_raise_anything_else(subject: str, noise: bytes, signed: bool) 
     """1.2: Unsigned and badly signed messages are counted by reason and ignored."""
     subject = SUBJECT if signed else subject
     payload = sign_raw(SUBJECT, noise, H1)[1] if signed else noise
-    with pytest.raises(BusMessageRefused):
+    with pytest.raises(HostMessageRefused):
         decode(subject, payload, cluster=CLUSTER)
 
 
 @pytest.mark.parametrize("other", [MessageKind.HEARTBEAT, MessageKind.LEAVE])
 def test_one_context_a_kind(other: MessageKind) -> None:
     """1.2: A signature cannot be reused for another message kind."""
-    subject, payload = encode(Speaker().message(MessageKind.ANNOUNCE), CLUSTER, H1)
+    subject, payload = encode(SimulatedHost().message(MessageKind.ANNOUNCE), CLUSTER, H1)
     moved = decode(subject.replace("announce", other), payload, cluster=CLUSTER)
-    with pytest.raises(BusMessageRefused, match="bad_signature"):
+    with pytest.raises(HostMessageRefused, match="bad_signature"):
         moved.check(H1.public_key)
 
 
 def test_signature_binds_cluster_and_host() -> None:
     """1.2: The payload's host ID must match the subject, so signatures cannot be reused."""
-    subject, payload = encode(Speaker().message(), "c2", H1)
-    assert refusal(subject, payload) is MessageFault.WRONG_CLUSTER
+    subject, payload = encode(SimulatedHost().message(), "c2", H1)
+    assert refusal(subject, payload) is RejectionReason.WRONG_CLUSTER
     moved = decode(subject.replace(".c2.", ".c1."), payload, cluster=CLUSTER)
-    with pytest.raises(BusMessageRefused, match="bad_signature"):
+    with pytest.raises(HostMessageRefused, match="bad_signature"):
         moved.check(H1.public_key)
-    assert refusal(SUBJECT.replace("h1", "h2"), payload) is MessageFault.MALFORMED
+    assert refusal(SUBJECT.replace("h1", "h2"), payload) is RejectionReason.MALFORMED
 
 
 def test_encode_refuses_what_decode_would() -> None:
     """1.4: The sender rejects announcements that a gateway would reject."""
-    good = Speaker().message()
+    good = SimulatedHost().message()
     for bad in (
-        altered(good, weight=0),
-        altered(good, address="ftp://x"),
-        altered(good, apps=("a\n",)),
-        altered(good, apps=("\ud800",)),
+        with_description(good, weight=0),
+        with_description(good, address="ftp://x"),
+        with_description(good, apps=("a\n",)),
+        with_description(good, apps=("\ud800",)),
         replace(good, sequence=0),
         replace(good, host_id="a.b"),
     ):
@@ -141,49 +141,49 @@ def test_subscription_is_exact() -> None:
 @pytest.mark.parametrize(
     ("subject", "reason"),
     [
-        (SUBJECT + ".evil", MessageFault.BAD_SUBJECT),
-        (SUBJECT + ".", MessageFault.BAD_SUBJECT),
-        ("", MessageFault.BAD_SUBJECT),
-        ("smartgw.c1.host.h1", MessageFault.BAD_SUBJECT),
-        ("smartgw.c1.host.h1.join", MessageFault.BAD_SUBJECT),
-        ("smartgw.c1.host.h1.Announce", MessageFault.BAD_SUBJECT),
-        ("smartgw.c1.gateway.h1.announce", MessageFault.BAD_SUBJECT),
-        ("SMARTGW.c1.host.h1.announce", MessageFault.BAD_SUBJECT),
-        ("smartgw.c1.host.*.announce", MessageFault.BAD_SUBJECT),
-        ("smartgw.c1.host.h1\n.announce", MessageFault.BAD_SUBJECT),
-        (f"smartgw.c1.host.{'h' * 65}.announce", MessageFault.BAD_SUBJECT),
-        ("smartgw.c1.host..announce", MessageFault.BAD_SUBJECT),
-        ("smartgw.c2.host.h1.announce", MessageFault.WRONG_CLUSTER),
-        ("smartgw.C1.host.h1.announce", MessageFault.WRONG_CLUSTER),
-        ("smartgw.>.host.h1.announce", MessageFault.WRONG_CLUSTER),
+        (SUBJECT + ".evil", RejectionReason.BAD_SUBJECT),
+        (SUBJECT + ".", RejectionReason.BAD_SUBJECT),
+        ("", RejectionReason.BAD_SUBJECT),
+        ("smartgw.c1.host.h1", RejectionReason.BAD_SUBJECT),
+        ("smartgw.c1.host.h1.join", RejectionReason.BAD_SUBJECT),
+        ("smartgw.c1.host.h1.Announce", RejectionReason.BAD_SUBJECT),
+        ("smartgw.c1.gateway.h1.announce", RejectionReason.BAD_SUBJECT),
+        ("SMARTGW.c1.host.h1.announce", RejectionReason.BAD_SUBJECT),
+        ("smartgw.c1.host.*.announce", RejectionReason.BAD_SUBJECT),
+        ("smartgw.c1.host.h1\n.announce", RejectionReason.BAD_SUBJECT),
+        (f"smartgw.c1.host.{'h' * 65}.announce", RejectionReason.BAD_SUBJECT),
+        ("smartgw.c1.host..announce", RejectionReason.BAD_SUBJECT),
+        ("smartgw.c2.host.h1.announce", RejectionReason.WRONG_CLUSTER),
+        ("smartgw.C1.host.h1.announce", RejectionReason.WRONG_CLUSTER),
+        ("smartgw.>.host.h1.announce", RejectionReason.WRONG_CLUSTER),
     ],
 )
-def test_subjects(subject: str, reason: MessageFault) -> None:
+def test_subjects(subject: str, reason: RejectionReason) -> None:
     """1.1: Subjects are `smartgw.<cluster>.host.<host_id>.<kind>`, exactly."""
-    assert refusal(subject, encode(Speaker().message(), CLUSTER, H1)[1]) is reason
+    assert refusal(subject, encode(SimulatedHost().message(), CLUSTER, H1)[1]) is reason
 
 
-BODY = json.dumps(members_of(Speaker().message(MessageKind.ANNOUNCE))).encode()
+BODY = json.dumps(message_fields(SimulatedHost().message(MessageKind.ANNOUNCE))).encode()
 _, SIGNED = sign_raw(SUBJECT, BODY, H1)
 
 
 @pytest.mark.parametrize(
     ("payload", "reason"),
     [
-        (b"", MessageFault.MALFORMED),
-        (BODY, MessageFault.UNSIGNED),
-        (b"\n" + BODY, MessageFault.UNSIGNED),
-        (b"smartgw1 \n" + BODY, MessageFault.UNSIGNED),
-        (b"smartgw1 " + b"=" * 86 + b"\n" + BODY, MessageFault.UNSIGNED),
-        (b"smartgw1 " + b"\xff" * 86 + b"\n" + BODY, MessageFault.UNSIGNED),
-        (b"smartgw2" + SIGNED[8:], MessageFault.UNSIGNED),
-        (SIGNED.replace(b"\n", b"\r\n", 1), MessageFault.UNSIGNED),
-        (b"\xef\xbb\xbf" + SIGNED, MessageFault.UNSIGNED),
-        (SIGNED + b" " * PAYLOAD_BYTES, MessageFault.OVERSIZE),
-        (b"[" * (PAYLOAD_BYTES + 1), MessageFault.OVERSIZE),
+        (b"", RejectionReason.MALFORMED),
+        (BODY, RejectionReason.UNSIGNED),
+        (b"\n" + BODY, RejectionReason.UNSIGNED),
+        (b"smartgw1 \n" + BODY, RejectionReason.UNSIGNED),
+        (b"smartgw1 " + b"=" * 86 + b"\n" + BODY, RejectionReason.UNSIGNED),
+        (b"smartgw1 " + b"\xff" * 86 + b"\n" + BODY, RejectionReason.UNSIGNED),
+        (b"smartgw2" + SIGNED[8:], RejectionReason.UNSIGNED),
+        (SIGNED.replace(b"\n", b"\r\n", 1), RejectionReason.UNSIGNED),
+        (b"\xef\xbb\xbf" + SIGNED, RejectionReason.UNSIGNED),
+        (SIGNED + b" " * MAX_PAYLOAD_BYTES, RejectionReason.OVERSIZE),
+        (b"[" * (MAX_PAYLOAD_BYTES + 1), RejectionReason.OVERSIZE),
     ],
 )
-def test_envelopes(payload: bytes, reason: MessageFault) -> None:
+def test_envelopes(payload: bytes, reason: RejectionReason) -> None:
     """1.2: Unsigned messages are counted by reason and ignored."""
     assert refusal(SUBJECT, payload) is reason
 
@@ -194,92 +194,92 @@ def test_good_body_is_accepted() -> None:
 
 
 def spoilt(**changes: object) -> bytes:
-    return json.dumps(members_of(Speaker().message()) | changes).encode()
+    return json.dumps(message_fields(SimulatedHost().message()) | changes).encode()
 
 
 def without(name: str) -> bytes:
-    members = members_of(Speaker().message())
+    members = message_fields(SimulatedHost().message())
     del members[name]
     return json.dumps(members).encode()
 
 
-BODIES: dict[str, tuple[bytes, MessageFault]] = {
-    "null": (b"null", MessageFault.MALFORMED),
-    "a list": (b"[]", MessageFault.MALFORMED),
-    "a string": (b'"x"', MessageFault.MALFORMED),
-    "nothing": (b"", MessageFault.MALFORMED),
-    "byte order mark": (b"\xef\xbb\xbf" + BODY, MessageFault.MALFORMED),
-    "utf-16": (BODY.decode().encode("utf-16"), MessageFault.MALFORMED),
-    "not utf-8": (BODY.replace(b"eu", b"\xff\xfe"), MessageFault.MALFORMED),
-    "overlong utf-8": (BODY.replace(b"eu", b"\xc0\xaf"), MessageFault.MALFORMED),
-    "trailing garbage": (BODY + b"x", MessageFault.MALFORMED),
-    "two objects": (BODY + BODY, MessageFault.MALFORMED),
-    "trailing comma": (BODY[:-1] + b",}", MessageFault.MALFORMED),
-    "cut off": (BODY[:-1], MessageFault.MALFORMED),
-    "comment": (b"/**/" + BODY, MessageFault.MALFORMED),
-    "raw control character": (BODY.replace(b'"eu"', b'"e\nu"'), MessageFault.MALFORMED),
-    "NUL behind": (BODY + b"\0", MessageFault.MALFORMED),
-    "deep list": (BODY[:-1] + b',"x":' + b"[" * 60_000, MessageFault.MALFORMED),
+BODIES: dict[str, tuple[bytes, RejectionReason]] = {
+    "null": (b"null", RejectionReason.MALFORMED),
+    "a list": (b"[]", RejectionReason.MALFORMED),
+    "a string": (b'"x"', RejectionReason.MALFORMED),
+    "nothing": (b"", RejectionReason.MALFORMED),
+    "byte order mark": (b"\xef\xbb\xbf" + BODY, RejectionReason.MALFORMED),
+    "utf-16": (BODY.decode().encode("utf-16"), RejectionReason.MALFORMED),
+    "not utf-8": (BODY.replace(b"eu", b"\xff\xfe"), RejectionReason.MALFORMED),
+    "overlong utf-8": (BODY.replace(b"eu", b"\xc0\xaf"), RejectionReason.MALFORMED),
+    "trailing garbage": (BODY + b"x", RejectionReason.MALFORMED),
+    "two objects": (BODY + BODY, RejectionReason.MALFORMED),
+    "trailing comma": (BODY[:-1] + b",}", RejectionReason.MALFORMED),
+    "cut off": (BODY[:-1], RejectionReason.MALFORMED),
+    "comment": (b"/**/" + BODY, RejectionReason.MALFORMED),
+    "raw control character": (BODY.replace(b'"eu"', b'"e\nu"'), RejectionReason.MALFORMED),
+    "NUL behind": (BODY + b"\0", RejectionReason.MALFORMED),
+    "deep list": (BODY[:-1] + b',"x":' + b"[" * 60_000, RejectionReason.MALFORMED),
     "deep closed list": (
         BODY[:-1] + b',"x":' + b"[" * 30_000 + b"]" * 30_000 + b"}",
-        MessageFault.MALFORMED,
+        RejectionReason.MALFORMED,
     ),
-    "deep object": (BODY[:-1] + b',"x":' + b'{"a":' * 10_000, MessageFault.MALFORMED),
-    "twice the host": (BODY[:-1] + b',"host":"h1"}', MessageFault.MALFORMED),
-    "twice the apps": (BODY[:-1] + b',"apps":["admin"]}', MessageFault.MALFORMED),
-    "twice, escaped": (BODY[:-1] + b',"ho\\u0073t":"h2"}', MessageFault.MALFORMED),
-    "twice in an unknown member": (BODY[:-1] + b',"x":{"a":1,"a":2}}', MessageFault.MALFORMED),
-    "NaN": (BODY.replace(b'"h1"', b"NaN"), MessageFault.MALFORMED),
-    "Infinity in an unknown member": (BODY[:-1] + b',"x":-Infinity}', MessageFault.MALFORMED),
-    "1e400 in an unknown member": (BODY[:-1] + b',"x":1e400}', MessageFault.MALFORMED),
-    "surrogate in an unknown member": (BODY[:-1] + b',"x":"\\ud800"}', MessageFault.MALFORMED),
-    "host of another": (spoilt(host="h2"), MessageFault.MALFORMED),
-    "host in another case": (spoilt(host="H1"), MessageFault.MALFORMED),
-    "host lone surrogate": (spoilt(host="\ud800"), MessageFault.MALFORMED),
-    "host with NUL": (spoilt(host="h1\0"), MessageFault.MALFORMED),
-    "host with a line": (spoilt(host="h1\n2026-01-01 INFO fake line"), MessageFault.MALFORMED),
-    "host with ESC": (spoilt(host="\x1b[2Jh1"), MessageFault.MALFORMED),
-    "host null": (spoilt(host=None), MessageFault.MALFORMED),
-    "app surrogate": (spoilt(apps=["\udfff"]), MessageFault.MALFORMED),
-    "app empty": (spoilt(apps=[""]), MessageFault.MALFORMED),
-    "app with NUL": (spoilt(apps=["a\0b"]), MessageFault.MALFORMED),
-    "app with DEL": (spoilt(apps=["a\x7f"]), MessageFault.MALFORMED),
-    "app with C1": (spoilt(apps=["a\x85"]), MessageFault.MALFORMED),
-    "app too long": (spoilt(apps=["a" * 257]), MessageFault.MALFORMED),
-    "app too long in bytes": (spoilt(apps=["\u20ac" * 86]), MessageFault.MALFORMED),
-    "app a number": (spoilt(apps=[1]), MessageFault.MALFORMED),
-    "app a list": (spoilt(apps=[["shop"]]), MessageFault.MALFORMED),
-    "apps a string": (spoilt(apps="shop"), MessageFault.MALFORMED),
-    "apps an object": (spoilt(apps={"shop": 1}), MessageFault.MALFORMED),
-    "apps null": (spoilt(apps=None), MessageFault.MALFORMED),
-    "too many apps": (spoilt(apps=[f"a{n}" for n in range(APPS + 1)]), MessageFault.TOO_MANY),
-    "too many of one app": (spoilt(apps=["a"] * (APPS + 1)), MessageFault.TOO_MANY),
-    "region too long": (spoilt(region="r" * 65), MessageFault.MALFORMED),
-    "region too long in bytes": (spoilt(region="\u20ac" * 22), MessageFault.MALFORMED),
-    "region with a control character": (spoilt(region="a\x00"), MessageFault.MALFORMED),
-    "region with a line separator": (spoilt(region="a\u2028b"), MessageFault.MALFORMED),
-    "region turned around": (spoilt(region="a\u202eb"), MessageFault.MALFORMED),
-    "region surrogate": (spoilt(region="\ud800"), MessageFault.MALFORMED),
-    "version a number": (spoilt(version=1), MessageFault.MALFORMED),
-    "version with an escape sequence": (spoilt(version="\x1b[31m"), MessageFault.MALFORMED),
-    "key a number": (spoilt(key=1), MessageFault.MALFORMED),
-    "key of small order": (spoilt(key="00" * 32), MessageFault.BAD_KEY),
-    "key the identity": (spoilt(key="01" + "00" * 31), MessageFault.BAD_KEY),
-    "key not canonical": (spoilt(key="ee" + "ff" * 30 + "7f"), MessageFault.BAD_KEY),
-    "key short": (spoilt(key="ed25519:AAAA"), MessageFault.BAD_KEY),
-    "key of another kind": (spoilt(key="rsa:AAAA"), MessageFault.BAD_KEY),
-    "key empty": (spoilt(key=""), MessageFault.BAD_KEY),
-    "address empty": (spoilt(address=""), MessageFault.BAD_ADDRESS),
-    "address of another scheme": (spoilt(address="file:///etc/passwd"), MessageFault.BAD_ADDRESS),
-    "address with userinfo": (spoilt(address="http://a@b:80"), MessageFault.BAD_ADDRESS),
-    "address with a path": (spoilt(address="http://a:80/x"), MessageFault.BAD_ADDRESS),
-    "address with a line": (spoilt(address="http://a:80\r\nX: y"), MessageFault.BAD_ADDRESS),
-    "address surrogate": (spoilt(address="http://\ud800:80"), MessageFault.MALFORMED),
-    "address too long": (spoilt(address="http://" + "a." * 200 + "b:80"), MessageFault.BAD_ADDRESS),
-    "address null": (spoilt(address=None), MessageFault.MALFORMED),
+    "deep object": (BODY[:-1] + b',"x":' + b'{"a":' * 10_000, RejectionReason.MALFORMED),
+    "twice the host": (BODY[:-1] + b',"host":"h1"}', RejectionReason.MALFORMED),
+    "twice the apps": (BODY[:-1] + b',"apps":["admin"]}', RejectionReason.MALFORMED),
+    "twice, escaped": (BODY[:-1] + b',"ho\\u0073t":"h2"}', RejectionReason.MALFORMED),
+    "twice in an unknown member": (BODY[:-1] + b',"x":{"a":1,"a":2}}', RejectionReason.MALFORMED),
+    "NaN": (BODY.replace(b'"h1"', b"NaN"), RejectionReason.MALFORMED),
+    "Infinity in an unknown member": (BODY[:-1] + b',"x":-Infinity}', RejectionReason.MALFORMED),
+    "1e400 in an unknown member": (BODY[:-1] + b',"x":1e400}', RejectionReason.MALFORMED),
+    "surrogate in an unknown member": (BODY[:-1] + b',"x":"\\ud800"}', RejectionReason.MALFORMED),
+    "host of another": (spoilt(host="h2"), RejectionReason.MALFORMED),
+    "host in another case": (spoilt(host="H1"), RejectionReason.MALFORMED),
+    "host lone surrogate": (spoilt(host="\ud800"), RejectionReason.MALFORMED),
+    "host with NUL": (spoilt(host="h1\0"), RejectionReason.MALFORMED),
+    "host with a line": (spoilt(host="h1\n2026-01-01 INFO fake line"), RejectionReason.MALFORMED),
+    "host with ESC": (spoilt(host="\x1b[2Jh1"), RejectionReason.MALFORMED),
+    "host null": (spoilt(host=None), RejectionReason.MALFORMED),
+    "app surrogate": (spoilt(apps=["\udfff"]), RejectionReason.MALFORMED),
+    "app empty": (spoilt(apps=[""]), RejectionReason.MALFORMED),
+    "app with NUL": (spoilt(apps=["a\0b"]), RejectionReason.MALFORMED),
+    "app with DEL": (spoilt(apps=["a\x7f"]), RejectionReason.MALFORMED),
+    "app with C1": (spoilt(apps=["a\x85"]), RejectionReason.MALFORMED),
+    "app too long": (spoilt(apps=["a" * 257]), RejectionReason.MALFORMED),
+    "app too long in bytes": (spoilt(apps=["\u20ac" * 86]), RejectionReason.MALFORMED),
+    "app a number": (spoilt(apps=[1]), RejectionReason.MALFORMED),
+    "app a list": (spoilt(apps=[["shop"]]), RejectionReason.MALFORMED),
+    "apps a string": (spoilt(apps="shop"), RejectionReason.MALFORMED),
+    "apps an object": (spoilt(apps={"shop": 1}), RejectionReason.MALFORMED),
+    "apps null": (spoilt(apps=None), RejectionReason.MALFORMED),
+    "too many apps": (spoilt(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST + 1)]), RejectionReason.TOO_MANY),
+    "too many of one app": (spoilt(apps=["a"] * (MAX_APPS_PER_HOST + 1)), RejectionReason.TOO_MANY),
+    "region too long": (spoilt(region="r" * 65), RejectionReason.MALFORMED),
+    "region too long in bytes": (spoilt(region="\u20ac" * 22), RejectionReason.MALFORMED),
+    "region with a control character": (spoilt(region="a\x00"), RejectionReason.MALFORMED),
+    "region with a line separator": (spoilt(region="a\u2028b"), RejectionReason.MALFORMED),
+    "region turned around": (spoilt(region="a\u202eb"), RejectionReason.MALFORMED),
+    "region surrogate": (spoilt(region="\ud800"), RejectionReason.MALFORMED),
+    "version a number": (spoilt(version=1), RejectionReason.MALFORMED),
+    "version with an escape sequence": (spoilt(version="\x1b[31m"), RejectionReason.MALFORMED),
+    "key a number": (spoilt(key=1), RejectionReason.MALFORMED),
+    "key of small order": (spoilt(key="00" * 32), RejectionReason.BAD_KEY),
+    "key the identity": (spoilt(key="01" + "00" * 31), RejectionReason.BAD_KEY),
+    "key not canonical": (spoilt(key="ee" + "ff" * 30 + "7f"), RejectionReason.BAD_KEY),
+    "key short": (spoilt(key="ed25519:AAAA"), RejectionReason.BAD_KEY),
+    "key of another kind": (spoilt(key="rsa:AAAA"), RejectionReason.BAD_KEY),
+    "key empty": (spoilt(key=""), RejectionReason.BAD_KEY),
+    "address empty": (spoilt(address=""), RejectionReason.BAD_ADDRESS),
+    "address of another scheme": (spoilt(address="file:///etc/passwd"), RejectionReason.BAD_ADDRESS),
+    "address with userinfo": (spoilt(address="http://a@b:80"), RejectionReason.BAD_ADDRESS),
+    "address with a path": (spoilt(address="http://a:80/x"), RejectionReason.BAD_ADDRESS),
+    "address with a line": (spoilt(address="http://a:80\r\nX: y"), RejectionReason.BAD_ADDRESS),
+    "address surrogate": (spoilt(address="http://\ud800:80"), RejectionReason.MALFORMED),
+    "address too long": (spoilt(address="http://" + "a." * 200 + "b:80"), RejectionReason.BAD_ADDRESS),
+    "address null": (spoilt(address=None), RejectionReason.MALFORMED),
 }
 for port in ("0", "-1", "65536", "80.5", "1e400", "true", "080", "٨٠", "99999999999999999999"):
-    BODIES[f"port {port}"] = (spoilt(address=f"http://10.0.0.1:{port}"), MessageFault.BAD_ADDRESS)
+    BODIES[f"port {port}"] = (spoilt(address=f"http://10.0.0.1:{port}"), RejectionReason.BAD_ADDRESS)
 for member in ("boot", "sequence", "time", "weight"):
     for number in (
         "true",
@@ -296,16 +296,16 @@ for member in ("boot", "sequence", "time", "weight"):
         "9" * 5000,
     ):
         raw = spoilt(**{member: "@"}).replace(b'"@"', number.encode())
-        BODIES[f"{member} {number[:20]}"] = (raw, MessageFault.MALFORMED)
-BODIES["sequence 0"] = (spoilt(sequence=0), MessageFault.MALFORMED)
-BODIES["weight 0"] = (spoilt(weight=0), MessageFault.MALFORMED)
-BODIES["weight 1001"] = (spoilt(weight=1001), MessageFault.MALFORMED)
-for member in members_of(Speaker().message()):
-    BODIES[f"no {member}"] = (without(member), MessageFault.MALFORMED)
+        BODIES[f"{member} {number[:20]}"] = (raw, RejectionReason.MALFORMED)
+BODIES["sequence 0"] = (spoilt(sequence=0), RejectionReason.MALFORMED)
+BODIES["weight 0"] = (spoilt(weight=0), RejectionReason.MALFORMED)
+BODIES["weight 1001"] = (spoilt(weight=1001), RejectionReason.MALFORMED)
+for member in message_fields(SimulatedHost().message()):
+    BODIES[f"no {member}"] = (without(member), RejectionReason.MALFORMED)
 
 
 @pytest.mark.parametrize(("body", "reason"), BODIES.values(), ids=BODIES.keys())
-def test_bodies(body: bytes, reason: MessageFault) -> None:
+def test_bodies(body: bytes, reason: RejectionReason) -> None:
     """1.2: A malformed body is rejected even if its signature is valid."""
     assert refusal(*sign_raw(SUBJECT, body, H1)) is reason
 
@@ -314,7 +314,7 @@ def test_bodies(body: bytes, reason: MessageFault) -> None:
     "body",
     [
         spoilt(apps=[]),
-        spoilt(apps=[f"a{n}" for n in range(APPS)]),
+        spoilt(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST)]),
         spoilt(apps=["Ünïcode \u20ac", "a" * 256, "*"]),
         spoilt(region="", version=""),
         spoilt(weight=1),
@@ -339,6 +339,6 @@ def test_app_named_twice_is_one() -> None:
 def test_leave_needs_no_description() -> None:
     """1.1: A leave message needs no description and may contain unknown fields."""
     subject = SUBJECT.replace("announce", "leave")
-    members = members_of(Speaker().message(MessageKind.LEAVE)) | {"reason": "bye", "address": 7}
+    members = message_fields(SimulatedHost().message(MessageKind.LEAVE)) | {"reason": "bye", "address": 7}
     signed = decode(*sign_raw(subject, json.dumps(members).encode(), H1), cluster=CLUSTER)
     assert signed.check(H1.public_key).description is None

@@ -14,8 +14,8 @@ import pytest
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import (
-    BusMessageRefused,
-    MessageFault,
+    HostMessageRefused,
+    RejectionReason,
     MessageKind,
     decode,
     encode,
@@ -24,11 +24,11 @@ from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import Action, HostRecord, HostState, Ignored, Update, Verify
 from tests.support.hosts.bus_messages import (
     CLUSTER,
-    WALL,
-    Speaker,
-    altered,
+    WALL_CLOCK_START,
+    SimulatedHost,
+    with_description,
     identity_of,
-    members_of,
+    message_fields,
     sign_raw,
 )
 from tests.support.paths import DATA_DIR
@@ -45,26 +45,26 @@ class Gateway:
 
     def __init__(self) -> None:
         self.pool = Pool(CLUSTER)
-        self.h1 = Speaker("h1", apps=("shop",), address="http://10.0.0.1:8001")
-        self.h2 = Speaker("h2", apps=("blog",), address="http://10.0.0.2:8001")
+        self.h1 = SimulatedHost("h1", apps=("shop",), address="http://10.0.0.1:8001")
+        self.h2 = SimulatedHost("h2", apps=("blog",), address="http://10.0.0.2:8001")
         entries = [
             Enrollment(host.host_id, host.identity.public_key, CLUSTER, host.apps)
             for host in (self.h1, self.h2)
         ]
-        self.pool.enroll(entries, 0.0, WALL)
+        self.pool.enroll(entries, 0.0, WALL_CLOCK_START)
         (asked,) = self.verifies(self.publish(self.encoded(self.h1, MessageKind.ANNOUNCE)))
         self.pool.verdict(asked.ticket, Verdict(Proof.OK), NOW)
 
-    def encoded(self, host: Speaker, kind: MessageKind) -> Published:
+    def encoded(self, host: SimulatedHost, kind: MessageKind) -> Published:
         return encode(host.message(kind, NOW), CLUSTER, host.identity)
 
     def publish(self, published: Published) -> list[Action]:
         try:
             signed = decode(*published, cluster=CLUSTER)
-        except BusMessageRefused as refused:
+        except HostMessageRefused as refused:
             self.pool.refuse(refused.reason)
             return [Ignored("", refused.reason, refused.detail)]
-        return self.pool.receive(signed, NOW, int((WALL + NOW) * 1000))
+        return self.pool.receive(signed, NOW, int((WALL_CLOCK_START + NOW) * 1000))
 
     def verifies(self, actions: list[Action]) -> list[Verify]:
         return [action for action in actions if isinstance(action, Verify)]
@@ -74,7 +74,7 @@ class Gateway:
         assert record is not None
         return record
 
-    def drops(self, published: Published, *reasons: MessageFault) -> None:
+    def drops(self, published: Published, *reasons: RejectionReason) -> None:
         """Assert that the message is counted under one of `reasons` and has no other effect."""
         records, counted = self.pool.records(), sum(self.pool.counters.values())
         (ignored,) = self.publish(published)
@@ -96,7 +96,7 @@ def gateway() -> Gateway:
 
 def resigned(gateway: Gateway, **members: object) -> Published:
     """Return an announcement from h1 with overridden fields, signed by its enrolled key."""
-    good = members_of(gateway.h1.message(MessageKind.ANNOUNCE, NOW))
+    good = message_fields(gateway.h1.message(MessageKind.ANNOUNCE, NOW))
     return sign_raw(ANNOUNCE, json.dumps(good | members).encode(), gateway.h1.identity)
 
 
@@ -114,13 +114,13 @@ def n01(gateway: Gateway) -> None:
 def n03(gateway: Gateway) -> None:
     other = identity_of("other")
     message = gateway.h1.message(MessageKind.ANNOUNCE, NOW)
-    changed = altered(message, key=other.public_key)
+    changed = with_description(message, key=other.public_key)
     for signer in (gateway.h1.identity, other):
-        gateway.drops(encode(changed, CLUSTER, signer), MessageFault.KEY_CHANGED)
-    gateway.drops(encode(message, CLUSTER, other), MessageFault.BAD_SIGNATURE)
+        gateway.drops(encode(changed, CLUSTER, signer), RejectionReason.KEY_CHANGED)
+    gateway.drops(encode(message, CLUSTER, other), RejectionReason.BAD_SIGNATURE)
     restarted = replace(gateway.h1, boot=10**6)
-    beat = altered(restarted.message(MessageKind.HEARTBEAT, NOW), key=other.public_key)
-    gateway.drops(encode(beat, CLUSTER, other), MessageFault.KEY_CHANGED)
+    beat = with_description(restarted.message(MessageKind.HEARTBEAT, NOW), key=other.public_key)
+    gateway.drops(encode(beat, CLUSTER, other), RejectionReason.KEY_CHANGED)
     assert gateway.at("h1").key == gateway.h1.identity.public_key
 
 
@@ -151,14 +151,14 @@ def n06(gateway: Gateway) -> None:
     gateway.publish(gateway.encoded(gateway.h2, MessageKind.ANNOUNCE))
     assert gateway.at("h2").apps == ("blog",)
     assert gateway.at("h2").refused_apps == (("shop", "app_refused"),)
-    assert gateway.pool.counters[MessageFault.APP_REFUSED] == 1
+    assert gateway.pool.counters[RejectionReason.APP_REFUSED] == 1
 
 
 def n07(gateway: Gateway) -> None:
     for skew in (-600, 600, -31, 31):
         for kind in MessageKind:
             message = gateway.h1.message(kind, NOW + skew)
-            gateway.drops(encode(message, CLUSTER, gateway.h1.identity), MessageFault.STALE)
+            gateway.drops(encode(message, CLUSTER, gateway.h1.identity), RejectionReason.STALE)
     (ignored,) = gateway.publish(
         encode(gateway.h1.message(MessageKind.ANNOUNCE, NOW + 600), CLUSTER, gateway.h1.identity)
     )
@@ -171,99 +171,99 @@ def n10(gateway: Gateway) -> None:
     subject, payload = encode(leave, CLUSTER, gateway.h1.identity)
     body = payload.partition(b"\n")[2]
     by_h2 = encode(leave, CLUSTER, gateway.h2.identity)
-    gateway.drops(by_h2, MessageFault.BAD_SIGNATURE)
-    gateway.drops((subject, body), MessageFault.UNSIGNED)
-    gateway.drops((subject, b"smartgw1 \n" + body), MessageFault.UNSIGNED)
-    gateway.drops((subject, b"smartgw1 " + b"A" * 86 + b"\n" + body), MessageFault.BAD_SIGNATURE)
+    gateway.drops(by_h2, RejectionReason.BAD_SIGNATURE)
+    gateway.drops((subject, body), RejectionReason.UNSIGNED)
+    gateway.drops((subject, b"smartgw1 \n" + body), RejectionReason.UNSIGNED)
+    gateway.drops((subject, b"smartgw1 " + b"A" * 86 + b"\n" + body), RejectionReason.BAD_SIGNATURE)
     # h2's own leave, and h1's leave under other subjects and contexts
     gateway.drops(
         (
             subject,
             encode(gateway.h2.message(MessageKind.LEAVE, NOW), CLUSTER, gateway.h2.identity)[1],
         ),
-        MessageFault.MALFORMED,
+        RejectionReason.MALFORMED,
     )
-    gateway.drops((subject.replace("h1", "h2"), payload), MessageFault.MALFORMED)
+    gateway.drops((subject.replace("h1", "h2"), payload), RejectionReason.MALFORMED)
     beat = sign_raw(subject, body, gateway.h1.identity, b"smartgw/bus/heartbeat/v1")
-    gateway.drops(beat, MessageFault.BAD_SIGNATURE)
-    h1_by_name = replace(gateway.h2, host_id="h1", key_of="h2", boot=10**15)
-    gateway.drops(gateway.encoded(h1_by_name, MessageKind.LEAVE), MessageFault.BAD_SIGNATURE)
+    gateway.drops(beat, RejectionReason.BAD_SIGNATURE)
+    h1_by_name = replace(gateway.h2, host_id="h1", signer="h2", boot=10**15)
+    gateway.drops(gateway.encoded(h1_by_name, MessageKind.LEAVE), RejectionReason.BAD_SIGNATURE)
 
 
 def n11(gateway: Gateway) -> None:
-    gateway.drops((ANNOUNCE, b""), MessageFault.MALFORMED)
-    gateway.drops(raw(gateway, b""), MessageFault.MALFORMED)
+    gateway.drops((ANNOUNCE, b""), RejectionReason.MALFORMED)
+    gateway.drops(raw(gateway, b""), RejectionReason.MALFORMED)
 
 
 def n12(gateway: Gateway) -> None:
     for body in (b"null", b"true", b"0", b'""', b"[]", b"[{}]", b"{}"):
-        gateway.drops((ANNOUNCE, body), MessageFault.UNSIGNED)
-        gateway.drops(raw(gateway, body), MessageFault.MALFORMED)
+        gateway.drops((ANNOUNCE, body), RejectionReason.UNSIGNED)
+        gateway.drops(raw(gateway, body), RejectionReason.MALFORMED)
 
 
 def n14(gateway: Gateway) -> None:
     for number in ("NaN", "Infinity", "-Infinity", "1e400", "-1e400", "nan"):
-        for member in members_of(gateway.h1.message(MessageKind.ANNOUNCE, NOW)):
+        for member in message_fields(gateway.h1.message(MessageKind.ANNOUNCE, NOW)):
             body = resigned(gateway, **{member: "@"})[1].partition(b"\n")[2]
             gateway.drops(
-                raw(gateway, body.replace(b'"@"', number.encode())), MessageFault.MALFORMED
+                raw(gateway, body.replace(b'"@"', number.encode())), RejectionReason.MALFORMED
             )
 
 
 def n15(gateway: Gateway) -> None:
-    gateway.drops((ANNOUNCE, b"[" * 100_000), MessageFault.OVERSIZE)
+    gateway.drops((ANNOUNCE, b"[" * 100_000), RejectionReason.OVERSIZE)
     for opening in (b"[", b'{"a":', b'[{"a":'):
         deep = opening * (60_000 // len(opening))
-        gateway.drops(raw(gateway, deep), MessageFault.MALFORMED)
-        gateway.drops(raw(gateway, b'{"host":' + deep), MessageFault.MALFORMED)
-    gateway.drops(raw(gateway, b"[" * 30_000 + b"]" * 30_000), MessageFault.MALFORMED)
+        gateway.drops(raw(gateway, deep), RejectionReason.MALFORMED)
+        gateway.drops(raw(gateway, b'{"host":' + deep), RejectionReason.MALFORMED)
+    gateway.drops(raw(gateway, b"[" * 30_000 + b"]" * 30_000), RejectionReason.MALFORMED)
 
 
 def n17(gateway: Gateway) -> None:
     for member in ("host", "address", "key", "region", "version"):
         for surrogate in ("\ud800", "\udfff", "a\udc00b", "\udc00\ud800"):
-            gateway.drops(resigned(gateway, **{member: surrogate}), MessageFault.MALFORMED)
-    gateway.drops(resigned(gateway, apps=["\ud800"]), MessageFault.MALFORMED)
-    gateway.drops(resigned(gateway, **{"\ud800": 1}), MessageFault.MALFORMED)
-    gateway.drops(raw(gateway, b'{"host":"\xed\xa0\x80"}'), MessageFault.MALFORMED)
+            gateway.drops(resigned(gateway, **{member: surrogate}), RejectionReason.MALFORMED)
+    gateway.drops(resigned(gateway, apps=["\ud800"]), RejectionReason.MALFORMED)
+    gateway.drops(resigned(gateway, **{"\ud800": 1}), RejectionReason.MALFORMED)
+    gateway.drops(raw(gateway, b'{"host":"\xed\xa0\x80"}'), RejectionReason.MALFORMED)
 
 
 def n18(gateway: Gateway) -> None:
     for host in ("a\0b", "h1\0", "\0h1", "a\x7fb", "h1 ", " h1", "h1\u200b", "h\u0131"):
-        gateway.drops(resigned(gateway, host=host), MessageFault.MALFORMED)
+        gateway.drops(resigned(gateway, host=host), RejectionReason.MALFORMED)
     for app in ("a\0b", "a\nb", "a\x9bb", "\t"):
-        gateway.drops(resigned(gateway, apps=["shop", app]), MessageFault.MALFORMED)
+        gateway.drops(resigned(gateway, apps=["shop", app]), RejectionReason.MALFORMED)
 
 
 def n21(gateway: Gateway) -> None:
     for port in ("true", "-1", "0", "65536", "80.5", '"80"', "1e400", "", " 80", "0x50", "8_0"):
         address = f"http://10.0.0.1:{port}"
-        gateway.drops(resigned(gateway, address=address), MessageFault.BAD_ADDRESS)
+        gateway.drops(resigned(gateway, address=address), RejectionReason.BAD_ADDRESS)
     for member in ("boot", "sequence", "time", "weight"):
         numbers: tuple[object, ...] = (True, False, -1, 80.5, 1.0, "80", None, [1], {}, 2**53)
         for number in (*numbers, 10**400):
-            gateway.drops(resigned(gateway, **{member: number}), MessageFault.MALFORMED)
-    gateway.drops(resigned(gateway, weight=0), MessageFault.MALFORMED)
-    gateway.drops(resigned(gateway, weight=1001), MessageFault.MALFORMED)
-    gateway.drops(resigned(gateway, sequence=0), MessageFault.MALFORMED)
+            gateway.drops(resigned(gateway, **{member: number}), RejectionReason.MALFORMED)
+    gateway.drops(resigned(gateway, weight=0), RejectionReason.MALFORMED)
+    gateway.drops(resigned(gateway, weight=1001), RejectionReason.MALFORMED)
+    gateway.drops(resigned(gateway, sequence=0), RejectionReason.MALFORMED)
 
 
 def n22(gateway: Gateway) -> None:
     good = resigned(gateway)
     padded = good[1] + b" " * ((1 << 20) - len(good[1]))
-    gateway.drops((good[0], padded), MessageFault.OVERSIZE)
+    gateway.drops((good[0], padded), RejectionReason.OVERSIZE)
     body = good[1].partition(b"\n")[2]
     for size in (64 << 10, 1 << 20):
-        gateway.drops(raw(gateway, body + b" " * size), MessageFault.OVERSIZE)
-        gateway.drops(resigned(gateway, more="x" * size), MessageFault.OVERSIZE)
+        gateway.drops(raw(gateway, body + b" " * size), RejectionReason.OVERSIZE)
+        gateway.drops(resigned(gateway, more="x" * size), RejectionReason.OVERSIZE)
 
 
 def n23(gateway: Gateway) -> None:
     many = [f"app-{n}" for n in range(100_000)]
-    gateway.drops(resigned(gateway, apps=many), MessageFault.OVERSIZE)
-    gateway.drops(resigned(gateway, apps=many[:1001]), MessageFault.TOO_MANY)
-    gateway.drops(resigned(gateway, apps=["a"] * 10_000), MessageFault.TOO_MANY)
-    gateway.drops(resigned(gateway, apps=[0] * 10_000), MessageFault.TOO_MANY)
+    gateway.drops(resigned(gateway, apps=many), RejectionReason.OVERSIZE)
+    gateway.drops(resigned(gateway, apps=many[:1001]), RejectionReason.TOO_MANY)
+    gateway.drops(resigned(gateway, apps=["a"] * 10_000), RejectionReason.TOO_MANY)
+    gateway.drops(resigned(gateway, apps=[0] * 10_000), RejectionReason.TOO_MANY)
 
 
 def n26(gateway: Gateway) -> None:
@@ -273,7 +273,7 @@ def n26(gateway: Gateway) -> None:
             subject = f"smartgw.{CLUSTER}.host.h1.{kind}{tail}"
             context = b"smartgw/bus/%b/v1" % kind.encode()
             spoken = sign_raw(subject, body, gateway.h1.identity, context)
-            gateway.drops(spoken, MessageFault.BAD_SUBJECT)
+            gateway.drops(spoken, RejectionReason.BAD_SUBJECT)
 
 
 def n27(gateway: Gateway) -> None:
@@ -287,13 +287,13 @@ def n28(gateway: Gateway) -> None:
 
 def n29(gateway: Gateway) -> None:
     for tail in ("\n2026-01-01 INFO fake line", "\x1b[31m", "\r\n", "\u2028", "\u202e", "\x9b1m"):
-        gateway.drops(resigned(gateway, host="h1" + tail), MessageFault.MALFORMED)
+        gateway.drops(resigned(gateway, host="h1" + tail), RejectionReason.MALFORMED)
         subject = f"smartgw.{CLUSTER}.host.h1{tail}.announce".replace(" ", "")
         spoken = sign_raw(subject, b"{}", gateway.h1.identity, b"smartgw/bus/announce/v1")
-        gateway.drops(spoken, MessageFault.BAD_SUBJECT)
+        gateway.drops(spoken, RejectionReason.BAD_SUBJECT)
         for member in ("region", "version"):
-            gateway.drops(resigned(gateway, **{member: "eu" + tail}), MessageFault.MALFORMED)
-        gateway.drops(resigned(gateway, **{"x" + tail: float("nan")}), MessageFault.MALFORMED)
+            gateway.drops(resigned(gateway, **{member: "eu" + tail}), RejectionReason.MALFORMED)
+        gateway.drops(resigned(gateway, **{"x" + tail: float("nan")}), RejectionReason.MALFORMED)
 
 
 CASES: dict[str, Callable[[Gateway], None]] = {
@@ -353,56 +353,56 @@ def h1_writing(change: Callable[[bytes], bytes]) -> Publish:
 
 
 def impostor(gateway: Gateway) -> Published:
-    return gateway.encoded(replace(gateway.h2, key_of="x"), MessageKind.ANNOUNCE)
+    return gateway.encoded(replace(gateway.h2, signer="x"), MessageKind.ANNOUNCE)
 
 
-SIBLINGS: dict[str, tuple[Publish, MessageFault]] = {
-    "enrolled id, never heard, another key": (impostor, MessageFault.UNKNOWN_KEY),
-    "apps null": (h1_saying(apps=None), MessageFault.MALFORMED),
-    "apps nested": (h1_saying(apps=[["shop"]]), MessageFault.MALFORMED),
-    "app of 257 bytes": (h1_saying(apps=["a" * 257]), MessageFault.MALFORMED),
-    "app empty": (h1_saying(apps=[""]), MessageFault.MALFORMED),
-    "region of 66 bytes": (h1_saying(region="\u00e9" * 33), MessageFault.MALFORMED),
-    "version a list": (h1_saying(version=["1"]), MessageFault.MALFORMED),
-    "key the identity": (h1_saying(key="01" + "00" * 31), MessageFault.BAD_KEY),
+SIBLINGS: dict[str, tuple[Publish, RejectionReason]] = {
+    "enrolled id, never heard, another key": (impostor, RejectionReason.UNKNOWN_KEY),
+    "apps null": (h1_saying(apps=None), RejectionReason.MALFORMED),
+    "apps nested": (h1_saying(apps=[["shop"]]), RejectionReason.MALFORMED),
+    "app of 257 bytes": (h1_saying(apps=["a" * 257]), RejectionReason.MALFORMED),
+    "app empty": (h1_saying(apps=[""]), RejectionReason.MALFORMED),
+    "region of 66 bytes": (h1_saying(region="\u00e9" * 33), RejectionReason.MALFORMED),
+    "version a list": (h1_saying(version=["1"]), RejectionReason.MALFORMED),
+    "key the identity": (h1_saying(key="01" + "00" * 31), RejectionReason.BAD_KEY),
     "key of order 8": (
         h1_saying(key="c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a"),
-        MessageFault.BAD_KEY,
+        RejectionReason.BAD_KEY,
     ),
-    "key zero": (h1_saying(key="00" * 32), MessageFault.BAD_KEY),
-    "key not canonical": (h1_saying(key="ff" * 32), MessageFault.BAD_KEY),
-    "key padded": (h1_saying(key="ed25519:" + "A" * 43 + "="), MessageFault.BAD_KEY),
-    "a member twice": (h1_writing(lambda b: b[:-1] + b',"weight":1}'), MessageFault.MALFORMED),
-    "the host twice": (h1_writing(lambda b: b[:-1] + b',"host":"h2"}'), MessageFault.MALFORMED),
+    "key zero": (h1_saying(key="00" * 32), RejectionReason.BAD_KEY),
+    "key not canonical": (h1_saying(key="ff" * 32), RejectionReason.BAD_KEY),
+    "key padded": (h1_saying(key="ed25519:" + "A" * 43 + "="), RejectionReason.BAD_KEY),
+    "a member twice": (h1_writing(lambda b: b[:-1] + b',"weight":1}'), RejectionReason.MALFORMED),
+    "the host twice": (h1_writing(lambda b: b[:-1] + b',"host":"h2"}'), RejectionReason.MALFORMED),
     "twice inside": (
         h1_writing(lambda b: b[:-1] + b',"x":[{"y":1,"y":1}]}'),
-        MessageFault.MALFORMED,
+        RejectionReason.MALFORMED,
     ),
-    "byte order mark": (h1_writing(lambda b: b"\xef\xbb\xbf" + b), MessageFault.MALFORMED),
-    "garbage behind": (h1_writing(lambda b: b + b"}"), MessageFault.MALFORMED),
-    "utf-16": (h1_writing(lambda b: b.decode().encode("utf-16")), MessageFault.MALFORMED),
-    "not utf-8": (h1_writing(lambda b: b.replace(b"eu", b"\xe9u")), MessageFault.MALFORMED),
-    "gzip": (h1_writing(lambda b: b"\x1f\x8b" + b), MessageFault.MALFORMED),
+    "byte order mark": (h1_writing(lambda b: b"\xef\xbb\xbf" + b), RejectionReason.MALFORMED),
+    "garbage behind": (h1_writing(lambda b: b + b"}"), RejectionReason.MALFORMED),
+    "utf-16": (h1_writing(lambda b: b.decode().encode("utf-16")), RejectionReason.MALFORMED),
+    "not utf-8": (h1_writing(lambda b: b.replace(b"eu", b"\xe9u")), RejectionReason.MALFORMED),
+    "gzip": (h1_writing(lambda b: b"\x1f\x8b" + b), RejectionReason.MALFORMED),
 }
 for each in MessageKind:
     SIBLINGS |= {
         f"{each}, boot going backwards": (
             h1_with(each, boot=-1, sequence=1000),
-            MessageFault.SUPERSEDED_BOOT,
+            RejectionReason.SUPERSEDED_BOOT,
         ),
-        f"{each}, sequence equal to the last": (h1_with(each, sequence=-1), MessageFault.REPLAYED),
-        f"{each}, signed by nobody": (h1_signed(each, signer="x"), MessageFault.BAD_SIGNATURE),
+        f"{each}, sequence equal to the last": (h1_with(each, sequence=-1), RejectionReason.REPLAYED),
+        f"{each}, signed by nobody": (h1_signed(each, signer="x"), RejectionReason.BAD_SIGNATURE),
         f"{each}, signed by another host": (
             h1_signed(each, signer="h2"),
-            MessageFault.BAD_SIGNATURE,
+            RejectionReason.BAD_SIGNATURE,
         ),
-        f"{each}, of another cluster": (h1_signed(each, cluster="c2"), MessageFault.WRONG_CLUSTER),
-        f"{each}, for another cluster": (h1_moved(each), MessageFault.BAD_SIGNATURE),
+        f"{each}, of another cluster": (h1_signed(each, cluster="c2"), RejectionReason.WRONG_CLUSTER),
+        f"{each}, for another cluster": (h1_moved(each), RejectionReason.BAD_SIGNATURE),
     }
 
 
 @pytest.mark.parametrize(("publish", "reason"), SIBLINGS.values(), ids=SIBLINGS.keys())
-def test_sibling(gateway: Gateway, publish: Publish, reason: MessageFault) -> None:
+def test_sibling(gateway: Gateway, publish: Publish, reason: RejectionReason) -> None:
     """1.2: Each variant is rejected, counted by reason and ignored."""
     gateway.drops(publish(gateway), reason)
 
@@ -416,13 +416,13 @@ def test_captured_stream_is_worth_nothing(gateway: Gateway) -> None:
     assert gateway.at("h1").reason == "left"
     for published in reversed(captured):
         gateway.publish(published)
-    assert gateway.pool.counters[MessageFault.REPLAYED] == len(captured)
+    assert gateway.pool.counters[RejectionReason.REPLAYED] == len(captured)
     gateway.h1.boot = gateway.h1.boot + 1
     gateway.h1.sequence = 0
     gateway.publish(gateway.encoded(gateway.h1, MessageKind.HEARTBEAT))
     for published in captured:
         gateway.publish(published)
-    assert gateway.pool.counters[MessageFault.SUPERSEDED_BOOT] == len(captured)
+    assert gateway.pool.counters[RejectionReason.SUPERSEDED_BOOT] == len(captured)
 
 
 def test_no_apps_is_not_a_fault(gateway: Gateway) -> None:

@@ -15,9 +15,9 @@ from smartgw_hosts.registry.health_checks import CheckIds, HealthCheckSchedule, 
 from smartgw_hosts.registry.leases import Leases
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import PoolSettings, Verify
-from smartgw_hosts.registry.serialize import plain
+from smartgw_hosts.registry.serialize import to_jsonable
 from smartgw_hosts.registry.timers import Timers
-from tests.support.hosts.bus_messages import CLUSTER, WALL, Speaker, identity_of
+from tests.support.hosts.bus_messages import CLUSTER, WALL_CLOCK_START, SimulatedHost, identity_of
 
 PARTS = (Pool, Host, HealthCheckSchedule, _Check, CheckIds, Grants, Leases, WallClock, Timers)
 GIVEN: dict[type, set[str]] = {
@@ -39,17 +39,17 @@ def lived() -> Pool:
     """Return a pool that has processed every kind of event."""
     pool = Pool(CLUSTER, PoolSettings())
     key = identity_of("h1").public_key
-    pool.enroll([Enrollment("h1", key, CLUSTER, ("*", "named"), WALL + 999.0)], 0.0, WALL)
-    speaker, stranger = Speaker("h1"), Speaker("stranger")
-    actions = pool.receive(speaker.signed(now=1.0), 1.0, int((WALL + 1) * 1000))
+    pool.enroll([Enrollment("h1", key, CLUSTER, ("*", "named"), WALL_CLOCK_START + 999.0)], 0.0, WALL_CLOCK_START)
+    speaker, stranger = SimulatedHost("h1"), SimulatedHost("stranger")
+    actions = pool.receive(speaker.signed(now=1.0), 1.0, int((WALL_CLOCK_START + 1) * 1000))
     (first,) = [action for action in actions if isinstance(action, Verify)]
     pool.verdict(first.ticket, Verdict(Proof.OK), 1.1)
-    pool.receive(stranger.signed(now=2.0), 2.0, int((WALL + 2) * 1000))
+    pool.receive(stranger.signed(now=2.0), 2.0, int((WALL_CLOCK_START + 2) * 1000))
     speaker.address = "http://127.0.0.1:9999"
-    pool.receive(speaker.signed(MessageKind.ANNOUNCE, now=3.0), 3.0, int((WALL + 3) * 1000))
-    pool.bus_lost(4.0)
-    pool.bus_answered(4.5, 4.6)
-    pool.bus_lost(5.0)
+    pool.receive(speaker.signed(MessageKind.ANNOUNCE, now=3.0), 3.0, int((WALL_CLOCK_START + 3) * 1000))
+    pool.nats_lost(4.0)
+    pool.nats_answered(4.5, 4.6)
+    pool.nats_lost(5.0)
     return pool
 
 
@@ -109,7 +109,7 @@ def test_every_field_is_dumped() -> None:
 
 
 def plain_of(pool: Pool) -> str:
-    return json.dumps(pool.dump(), default=plain)
+    return json.dumps(pool.dump(), default=to_jsonable)
 
 
 def change(dumped: Callable[[], str], before: str) -> bool:
@@ -127,4 +127,4 @@ def test_what_is_loaded_is_what_was_dumped(through_json: bool) -> None:
     data = pool.dump()
     loaded = Pool.load(CLUSTER, pool.settings, json.loads(plain_of(pool)) if through_json else data)
     assert state(loaded) == state(pool)
-    assert loaded.tick(400.0, WALL + 400) == pool.tick(400.0, WALL + 400)
+    assert loaded.tick(400.0, WALL_CLOCK_START + 400) == pool.tick(400.0, WALL_CLOCK_START + 400)

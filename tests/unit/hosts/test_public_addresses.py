@@ -4,7 +4,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from smartgw_hosts.protocol.addresses import outside, public
+from smartgw_hosts.protocol.addresses import check_external_ip, check_public_ip
 
 INSIDE = [
     *("0.0.0.0", "0.1.2.3", "10.0.0.5", "100.64.0.1", "100.100.100.200", "127.0.0.1"),
@@ -22,21 +22,21 @@ OUTSIDE = ["93.184.216.34", "8.8.8.8", "172.32.0.1", "100.128.0.1", "2606:2800:2
 @pytest.mark.parametrize("address", INSIDE)
 def test_an_address_that_is_not_public_is_refused(address: str) -> None:
     """7.2: special-purpose addresses are never dialed, in any notation."""
-    assert public(address) is not None
+    assert check_public_ip(address) is not None
 
 
 @pytest.mark.parametrize("address", OUTSIDE)
 def test_a_public_address_is_dialed(address: str) -> None:
     """7.2: all public addresses may be dialed."""
-    assert public(address) is None
+    assert check_public_ip(address) is None
 
 
 def test_networks_may_be_allowed() -> None:
     """11.5: `domains.private_networks` allows exactly the listed networks."""
     networks = [ip_network("10.53.0.0/16"), ip_network("fd00::/8")]
-    assert public("10.53.1.1", networks) is None
-    assert public("fd00::1", networks) is None
-    assert public("10.54.1.1", networks) is not None
+    assert check_public_ip("10.53.1.1", networks) is None
+    assert check_public_ip("fd00::1", networks) is None
+    assert check_public_ip("10.54.1.1", networks) is not None
 
 
 HOSTS, OWN = [ip_network("10.1.0.0/16")], frozenset({("8.8.8.8", 443), ("10.1.0.9", 443)})
@@ -59,5 +59,5 @@ HOSTS, OWN = [ip_network("10.1.0.0/16")], frozenset({("8.8.8.8", 443), ("10.1.0.
 )
 def test_addresses_in_rules(address: str, allowed: list[str], fault: str | None) -> None:
     """15.9: TLS may reach host networks and allowed public addresses, but never the gateway."""
-    found = outside(address, 443, HOSTS, OWN, [ip_network(one) for one in allowed])
+    found = check_external_ip(address, 443, HOSTS, OWN, [ip_network(one) for one in allowed])
     assert found is None if fault is None else fault in (found or "")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from smartgw_hosts.tasks import end, wait_at_most
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 
 @pytest.mark.parametrize("iterations", range(4))
@@ -22,5 +22,5 @@ async def test_a_task_ends_that_is_woken_at_the_same_time(iterations: int) -> No
     event.set()
     for _ in range(iterations):
         await asyncio.sleep(0)
-    await end(task)
+    await cancel_and_wait(task)
     assert task.cancelled()

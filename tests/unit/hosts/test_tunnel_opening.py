@@ -5,29 +5,29 @@
 import pytest
 
 from smartgw.features.hosts.tokens import JoinString, read_join
-from smartgw.features.tunnels.anonymous_limit import StrangerLimit
+from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import (
-    BusMessageRefused,
+    HostMessageRefused,
     Description,
     Message,
-    MessageFault,
+    RejectionReason,
     MessageKind,
     decode,
 )
 from smartgw_hosts.tunnel.opening import (
     NONCE_BYTES,
     Greeting,
-    encode_opening,
+    encode_handshake,
     read_greeting,
-    read_opening,
+    read_handshake,
 )
 from smartgw_hosts.tunnel.windows import (
-    FIRST_WINDOW,
-    GROWN,
-    LAST_WINDOW,
+    INITIAL_WINDOW_BYTES,
+    GROWTH_BUDGET_BYTES,
+    MAX_WINDOW_BYTES,
     GrowingWindow,
-    Windows,
+    WindowBudget,
 )
 from tests.support.cases import tunnels as tunnel_cases
 from tests.support.cases.domains import Part
@@ -50,7 +50,7 @@ def test_cases(part: Part) -> None:
 def opening() -> bytes:
     described = Description(URL, ("shop",), IDENTITY.public_key, 100, "", "")
     message = Message(MessageKind.ANNOUNCE, "gpu-7", 1, 1, 0, described)
-    return encode_opening(message, GREETING, IDENTITY, "join-1.secret")
+    return encode_handshake(message, GREETING, IDENTITY, "join-1.secret")
 
 
 def test_an_opening_is_read_as_it_was_written() -> None:
@@ -58,7 +58,7 @@ def test_an_opening_is_read_as_it_was_written() -> None:
     assert read_greeting(GREETING.encode()) == GREETING
     assert len(GREETING.nonce) * 3 // 4 == NONCE_BYTES
     data = opening()
-    found = read_opening(data, len(data))
+    found = read_handshake(data, len(data))
     assert (found.nonce, found.cluster, found.token) == (GREETING.nonce, "eu-1", "join-1.secret")
     assert found.resets == 0
     assert found.is_signed_by(IDENTITY.public_key)
@@ -66,11 +66,11 @@ def test_an_opening_is_read_as_it_was_written() -> None:
 
 def test_an_opening_is_no_message_of_the_bus() -> None:
     """13.2: it fails as `bad_subject`, or as a badly signed announcement."""
-    with pytest.raises(BusMessageRefused) as refused:
+    with pytest.raises(HostMessageRefused) as refused:
         decode("smartgw.eu-1.host.gpu-7.tunnel", opening(), cluster="eu-1")
-    assert refused.value.reason is MessageFault.BAD_SUBJECT
+    assert refused.value.reason is RejectionReason.BAD_SUBJECT
     announced = decode("smartgw.eu-1.host.gpu-7.announce", opening(), cluster="eu-1")
-    with pytest.raises(BusMessageRefused, match="bad_signature"):
+    with pytest.raises(HostMessageRefused, match="bad_signature"):
         announced.check(IDENTITY.public_key)
 
 
@@ -85,30 +85,30 @@ def test_a_join_string_holds_all_that_a_host_needs() -> None:
 
 def test_strangers_have_sixty_openings_a_minute() -> None:
     """13.12: the limit is 60 per 60 s, ignoring valid ones; 0 disables it."""
-    limit, endless = StrangerLimit(), StrangerLimit(0, 0)
+    limit, endless = HandshakeLimiter(), HandshakeLimiter(0, 0)
     for number in range(60):
         assert not limit.wait("a", number / 10, known=False)
-        limit.judged("a", number / 10, good=False)
-        limit.judged("a", number / 10, good=True)
+        limit.record_result("a", number / 10, succeeded=False)
+        limit.record_result("a", number / 10, succeeded=True)
     assert limit.wait("a", 10.0, known=False) == pytest.approx(50)
     assert not limit.wait("a", 60.0, known=False)
     for number in range(100):
         assert not endless.wait("a", number / 10, known=False)
-        endless.judged("a", number / 10, good=False)
+        endless.record_result("a", number / 10, succeeded=False)
 
 
 def test_a_window_grows_while_its_reader_keeps_up() -> None:
     """13.10: windows grow from 64 KiB to 4 MiB, within a 64 MiB budget per process."""
-    windows = Windows()
+    windows = WindowBudget()
     window = GrowingWindow(windows)
-    assert not window.passed(FIRST_WINDOW, paused=True)
-    sizes = [window.size for _ in range(200) if window.passed(FIRST_WINDOW, paused=False)]
-    assert sizes == [4 * FIRST_WINDOW, 16 * FIRST_WINDOW, LAST_WINDOW]
+    assert not window.record_received(INITIAL_WINDOW_BYTES, paused=True)
+    sizes = [window.size for _ in range(200) if window.record_received(INITIAL_WINDOW_BYTES, paused=False)]
+    assert sizes == [4 * INITIAL_WINDOW_BYTES, 16 * INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES]
     others = [GrowingWindow(windows) for _ in range(20)]
     for other in others:
         for _ in range(200):
-            other.passed(FIRST_WINDOW, paused=False)
-    assert 0 <= windows.left < LAST_WINDOW
+            other.record_received(INITIAL_WINDOW_BYTES, paused=False)
+    assert 0 <= windows.remaining < MAX_WINDOW_BYTES
     for one in (window, *others):
         one.close()
-    assert windows.left == GROWN
+    assert windows.remaining == GROWTH_BUDGET_BYTES

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.tunnel.agent import KnownGateways
-from smartgw_hosts.tunnel.places import MOST_UNMET, RETIRED_SECONDS, TunnelPlan, read_places
+from smartgw_hosts.tunnel.places import MAX_MISSED_DIALS, RETIRED_SECONDS, TunnelPlan, read_replicas
 
 URL = "https://gw-2.example:8443"
 
@@ -17,7 +17,7 @@ def test_each_place_gets_its_tunnels() -> None:
     assert plan.start(0.0) == []
     plan.opened("a")
     plan.dialed(None, 0.0, 0.5, useful=True)
-    plan.told("a", {"a": None, "b": URL, "c": None})
+    plan.record_replicas("a", {"a": None, "b": URL, "c": None})
     assert set(plan.start(0.0)) == {None, URL}
     for place, target in (("a", None), ("b", URL)):
         plan.opened(place)
@@ -41,7 +41,7 @@ def test_dials_become_rarer() -> None:
     plan.start(0.0)
     plan.opened("a")
     plan.dialed(None, 0.0, 1.0, useful=True)
-    plan.told("a", {"a": None})
+    plan.record_replicas("a", {"a": None})
     plan.ended("a", 0.0, 1.0, served=True)
     now, waits = 0.0, []
     for _ in range(7):
@@ -58,13 +58,13 @@ def test_a_place_that_no_dial_meets_is_reported() -> None:
     """13.6: a replica is reported after 20 consecutive dials miss it."""
     plan = TunnelPlan(1)
     plan.opened("a")
-    plan.told("a", {"a": None, "b": None})
-    for _ in range(MOST_UNMET):
-        assert not plan.unmet
-        plan.met("a")
-    assert plan.unmet == {"b"}
-    plan.met("b")
-    assert not plan.unmet
+    plan.record_replicas("a", {"a": None, "b": None})
+    for _ in range(MAX_MISSED_DIALS):
+        assert not plan.unreached
+        plan.record_reached("a")
+    assert plan.unreached == {"b"}
+    plan.record_reached("b")
+    assert not plan.unreached
 
 
 @pytest.mark.parametrize("url", [None, URL])
@@ -72,7 +72,7 @@ def test_a_gateway_that_starts_anew_is_dialed_at_once(url: str | None) -> None:
     """13.6: a restarted gateway waits for hosts that had been backing off."""
     plan, now = TunnelPlan(1), 0.0
     plan.opened("a")
-    plan.told("a", {"a": "https://gw-1.example", "b": url})
+    plan.record_replicas("a", {"a": "https://gw-1.example", "b": url})
     for _ in range(8):
         assert plan.start(now) == [url]
         plan.failed(url, now, 1.0)
@@ -82,7 +82,7 @@ def test_a_gateway_that_starts_anew_is_dialed_at_once(url: str | None) -> None:
     assert plan.start(now) == [url]
     plan.failed(url, now, 1.0)
     assert plan.start(now) == []
-    plan.told("a", {"a": "https://gw-1.example", "c": url})
+    plan.record_replicas("a", {"a": "https://gw-1.example", "c": url})
     assert plan.start(now) == [url]
 
 
@@ -90,7 +90,7 @@ def test_a_gateway_that_ends_during_a_renewal_is_dialed_no_more() -> None:
     """13.6: after its last tunnel closes, the host redials the shared address."""
     plan = TunnelPlan(1)
     plan.opened("a")
-    plan.told("a", {"a": URL})
+    plan.record_replicas("a", {"a": URL})
     plan.renew()
     assert plan.missing() == {"a": URL}
     plan.forget("a")
@@ -103,8 +103,8 @@ def test_a_gateway_that_ends_during_a_renewal_is_dialed_no_more() -> None:
 def test_places_are_read_strictly(body: bytes) -> None:
     """13.6: a malformed list changes nothing."""
     with pytest.raises(ValueError, match=r"."):
-        read_places(body)
-    assert read_places(b'{"places": [{"id": "a"}, {"id": "b", "url": "%b"}]}' % URL.encode()) == {
+        read_replicas(body)
+    assert read_replicas(b'{"places": [{"id": "a"}, {"id": "b", "url": "%b"}]}' % URL.encode()) == {
         "a": None,
         "b": URL,
     }
@@ -116,13 +116,13 @@ def test_the_only_gateway_is_replaced() -> None:
     plan.start(0.0)
     plan.opened("a")
     plan.dialed(None, 0.0, 1.0, useful=True)
-    plan.told("a", {"a": None})
+    plan.record_replicas("a", {"a": None})
     assert plan.pause(0.0) is None
-    plan.told("a", {})
+    plan.record_replicas("a", {})
     assert plan.start(1.0) == [None]
     plan.opened("b")
     plan.dialed(None, 1.0, 1.0, useful=True)
-    plan.told("b", {"b": None})
+    plan.record_replicas("b", {"b": None})
     assert plan.pause(1.0) is None
 
 
@@ -131,14 +131,14 @@ def connected(places: dict[str, str | None], search: list[str] | None) -> Tunnel
     plan = TunnelPlan(1)
     for place in places:
         plan.opened(place)
-    plan.told("a", places, search)
+    plan.record_replicas("a", places, search)
     return plan
 
 
 def longest_pause(plan: TunnelPlan) -> float:
     """Simulate many dials that reach a known replica, and return the last delay."""
     now = wait = 100.0
-    for _ in range(MOST_UNMET + 10):
+    for _ in range(MAX_MISSED_DIALS + 10):
         now += wait
         assert plan.start(now) == [None]
         plan.dialed(None, now, 1.0, useful=False)
@@ -151,14 +151,14 @@ def test_a_search_continues_until_the_list_is_complete() -> None:
     plan = connected({"a": None, "b": None}, search=[])
     assert longest_pause(plan) == 10
     assert not plan.search_failing
-    plan.told("a", {"a": None}, [])
+    plan.record_replicas("a", {"a": None}, [])
     assert plan.pause(1e6) == 0
     plan.ended("b", 0.0, 0.0, served=True)
     assert plan.search_failing
     assert plan.start(1e6) == [None]
     plan.dialed(None, 1e6, 1.0, useful=False)
     assert plan.pause(1e6) == 2
-    plan.told("a", {"a": None})
+    plan.record_replicas("a", {"a": None})
     assert plan.pause(1e6) is None
     assert not plan.search_failing
 
@@ -167,10 +167,10 @@ def test_a_search_includes_a_gateway_that_left_within_a_day() -> None:
     """13.13: the gateway may restart while NATS is down."""
     own = "https://gw-1.example:8443"
     plan = connected({"a": own}, search=[URL])
-    plan.told("a", {"a": own})
+    plan.record_replicas("a", {"a": own})
     assert plan.start(0.0) == []
     assert plan.known_urls() == [own]
-    plan.told("a", {"a": own}, [])
+    plan.record_replicas("a", {"a": own}, [])
     assert set(plan.start(RETIRED_SECONDS - 1)) == {None, URL}
     plan.failed(URL, 0.0, 0.0)
     assert plan.start(RETIRED_SECONDS) == []

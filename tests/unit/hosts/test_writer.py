@@ -108,10 +108,10 @@ def test_a_turn_can_be_ended_before_other_work() -> None:
     loop, transports, (one, two) = outlets(2)
     one.post(b"a")
     two.post(b"b")
-    one._turn.end()
+    one._flush_queue.flush_all()
     assert [transport.said for transport in transports] == [["a"], ["b"]]
     one.post(b"c")
-    one._turn.end()
+    one._flush_queue.flush_all()
     loop.turn()
     assert [transport.said for transport in transports] == [["a", "c"], ["b"]]
 
@@ -125,8 +125,8 @@ def test_what_is_made_late_is_written_together() -> None:
         outlet.post(data)
         seen.append([list(transport.said) for transport in transports])
 
-    one._turn.make(lambda: make(one, b"a"))
-    one._turn.make(lambda: make(two, b"b"))
+    one._flush_queue.call_before_flush(lambda: make(one, b"a"))
+    one._flush_queue.call_before_flush(lambda: make(two, b"b"))
     loop.turn()
     assert seen == [[[], []], [[], []]]
     assert [transport.said for transport in transports] == [["a"], ["b"]]

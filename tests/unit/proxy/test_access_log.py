@@ -18,9 +18,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.telemetry.failed_requests import RequestBook
+from smartgw.base.telemetry.failed_requests import FailedRequestLog
 from smartgw.proxy.access_log import AccessLog, _Writer
-from smartgw.proxy.log_line import MAX_REMEMBERED, MAX_WRONG_EACH, Entry, Formatter
+from smartgw.proxy.log_line import MAX_CACHED_VALUES, MAX_FAILURES_PER_KIND, Entry, Formatter
 from tests.support.access_log import entry
 from tests.support.servers import PATIENCE
 
@@ -95,8 +95,8 @@ def test_what_is_remembered_is_bounded() -> None:
         ],
         0.0,
     )
-    assert len(formatter._remembered) <= MAX_REMEMBERED
-    assert max(map(len, formatter._remembered.values())) <= 256
+    assert len(formatter._escape_cache) <= MAX_CACHED_VALUES
+    assert max(map(len, formatter._escape_cache.values())) <= 256
 
 
 def test_an_entry_that_cannot_be_formatted_costs_only_itself() -> None:
@@ -142,17 +142,17 @@ def test_wrong_requests_are_kept() -> None:
     good = entry(target=b"/?token=secret")
     for status, seconds, reason in (
         *((200, 0.1, None), (500, 0.1, None), (200, 1.5, None), (101, 60.0, None)),
-        *[(429, 0.0, "rate_limited")] * (MAX_WRONG_EACH + 1),
+        *[(429, 0.0, "rate_limited")] * (MAX_FAILURES_PER_KIND + 1),
     ):
         log.append((good[0], seconds, *good[2:7], status, *good[8:13], reason, *good[14:]))
     while log._flush_slice():
         pass
-    book = RequestBook()
-    book.add(log.take_traffic().wrong)
-    found = book.find(MAX_WRONG_EACH * 2, app_id="shop")
+    book = FailedRequestLog()
+    book.add(log.take_traffic().failed_requests)
+    found = book.find(MAX_FAILURES_PER_KIND * 2, app_id="shop")
     assert Counter(one.kind for one in found) == {
         **{"app_error": 1, "slow": 1},
-        "rate_limited": MAX_WRONG_EACH,
+        "rate_limited": MAX_FAILURES_PER_KIND,
     }
     assert {one.path for one in found} == {"/"}
     assert book.find(9, request_id="req-2") == []

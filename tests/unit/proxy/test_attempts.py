@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.errors import ANSWERS, Reason
+from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.transport.exchange import ConnectionPool, Exchange, Sent, no_request
+from smartgw.transport.exchange import ConnectionPool, Exchange, Sent, placeholder_request
 from smartgw.transport.headers import peer_response_names
-from smartgw.transport.limit_headers import LimitFields, LimitPolicy
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.http.heads import Bounds, parse_response
 from smartgw_hosts.ownership.clusters import parse
@@ -38,7 +38,7 @@ class Still(ConnectionPool):
     def for_app(self, app_id: str, request: object) -> Still:
         return self
 
-    def take(self, exchange: Exchange) -> None:
+    def acquire(self, exchange: Exchange) -> None:
         return None
 
     def withdraw(self, exchange: Exchange) -> None: ...
@@ -64,7 +64,7 @@ class Entry:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         settings = Settings.model_validate(SETTINGS)
-        pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
+        pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda _: None)
         self.path = Proxy(settings, pools, Counters(), None)
         self.link = Still(cluster_id="c2")
         peers: Any = SimpleNamespace(link=lambda _: self.link)
@@ -76,19 +76,19 @@ class Entry:
 
     @property
     def aside(self) -> tuple[str, ...]:
-        return self.path.router.failover.aside()
+        return self.path.router.failover.open_circuits()
 
     def write(self, ago: float = 0.0) -> Exchange:
         """Start a write for another app of c2, as if it was sent `elapsed` seconds ago."""
         client: Any = Client()
-        request = no_request()
+        request = placeholder_request()
         request.method = b"POST"
         exchange = Exchange(client, request, asyncio.get_running_loop().time() - ago, 30.0)
-        exchange.limits = LimitFields(LimitPolicy("app", 1, 60), 0, 0)
+        exchange.limits = LimitHeaders(LimitPolicy("app", 1, 60), 0, 0)
         exchange.vhost = VirtualHost(next(self.apps), ())
         exchange.request_done = True
         self.path.router.route(exchange)
-        assert exchange.link is self.link
+        assert exchange.pool is self.link
         return exchange
 
     def set_aside(self) -> None:
@@ -97,7 +97,7 @@ class Entry:
         assert self.aside == ("c2",)
 
 
-TOLD = [reason for reason, answer in ANSWERS.items() if answer.status in (502, 503, 504)]
+TOLD = [reason for reason, answer in ERROR_SPECS.items() if answer.status in (502, 503, 504)]
 
 
 @pytest.mark.parametrize("reason", TOLD)
@@ -107,14 +107,14 @@ async def test_a_failure_that_a_peer_tells_of_ends_its_breaker(reason: Reason) -
     made.set_aside()
     exchange = made.write()
     exchange.sent = Sent.FULL
-    status = ANSWERS[reason].status
+    status = ERROR_SPECS[reason].status
     head = b"HTTP/1.1 %d No\r\nContent-Length: 0\r\nX-Smartgw-Answer: failed=%b; sent=full"
     told = parse_response(
         head % (status, reason.value.encode()), peer_response_names(), Bounds(), b"POST"
     )
     made.path.reply(exchange, told, b"", True)
     assert made.aside == ()
-    assert exchange.over
+    assert exchange.ended
     assert exchange.reason in (reason, Reason.OWNER_MISMATCH)
 
 
@@ -171,11 +171,11 @@ async def test_nothing_continues_a_request_whose_error_waits_for_a_plugin() -> N
     exchange = made.write()
     exchange.routed = Routed(None, ())
     exchange.routed.held = PluginResponse(504, [], 0, 0)
-    exchange.link = exchange.forward = None
+    exchange.pool = exchange.forward = None
     store: Any = SimpleNamespace(now=1)
     limits = made.path.limits
     limits.store = store
-    place = limits._place(exchange.vhost, exchange.client)
-    limits._told((exchange, place, 1), 0, (1, 0))
+    place = limits._window_for(exchange.vhost, exchange.client)
+    limits._on_reply((exchange, place, 1), 0, (1, 0))
     made.path.router._poll_for_host(exchange)
-    assert not exchange.over
+    assert not exchange.ended

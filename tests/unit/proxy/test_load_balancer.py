@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.proxy.load_balancer import FAILURES, pick
+from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, pick
 
 APP = "shop"
 
@@ -28,7 +28,7 @@ class Link:
     failures: dict[str, int] = field(default_factory=dict)
 
 
-def failing(name: int, app: str = APP, times: int = FAILURES) -> Link:
+def failing(name: int, app: str = APP, times: int = FAILURE_THRESHOLD) -> Link:
     """Return a host with the given number of failures for an app."""
     return Link(name, failures={app: times})
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.proxy.load_balancer import keep
-from smartgw.proxy.sticky import Callers, cookies, token_of, without_ours
+from smartgw.proxy.load_balancer import pick_by_hash
+from smartgw.proxy.sticky import StickySessions, cookies, host_token, strip_gateway_cookies
 from smartgw.routing.policy import AppPolicy, read_sticky, write_sticky
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
@@ -26,7 +26,7 @@ def entry(name: str, weight: int = 100, *, drained: bool = False) -> HostEntry:
 
 
 HOSTS = tuple(entry(f"shop-{number}") for number in range(5))
-TOKENS = [token_of("shop", host.host_id, host.key).decode() for host in HOSTS]
+TOKENS = [host_token("shop", host.host_id, host.key).decode() for host in HOSTS]
 
 
 def request(*lines: str, target: str = "/") -> RequestHead:
@@ -49,20 +49,20 @@ def test_only_callers_of_a_host_that_goes_move(
 ) -> None:
     """3.7: callers stay on a healthy host when other hosts change."""
     hosts = [entry(f"h{number}", weight) for number, weight in enumerate(weights)]
-    kept = keep(hosts, caller)
+    kept = pick_by_hash(hosts, caller)
     assert kept is not None
     gone = data.draw(st.sampled_from(hosts))
     left = [host for host in data.draw(st.permutations(hosts)) if host is not gone]
-    after = keep(left, caller)
+    after = pick_by_hash(left, caller)
     assert after in left
     assert after is kept or gone is kept
 
 
 def test_a_host_that_comes_gets_its_share_and_nobody_else_moves() -> None:
     """3.7: the only callers that move are those assigned to the new host."""
-    before = [keep(HOSTS, caller) for caller in CALLERS]
+    before = [pick_by_hash(HOSTS, caller) for caller in CALLERS]
     new = entry("new")
-    after = [keep([*HOSTS, new], caller) for caller in CALLERS]
+    after = [pick_by_hash([*HOSTS, new], caller) for caller in CALLERS]
     moved = [now for was, now in zip(before, after, strict=True) if was is not now]
     assert set(moved) == {new}
     assert len(moved) / len(CALLERS) == pytest.approx(1 / 6, rel=0.2)
@@ -71,22 +71,22 @@ def test_a_host_that_comes_gets_its_share_and_nobody_else_moves() -> None:
 def test_callers_are_shared_out_by_weight() -> None:
     """3.7: a host with twice the weight gets twice as many callers."""
     hosts = [entry("a", 100), entry("b", 200), entry("c", 700)]
-    found = Counter(keep(hosts, caller).host_id for caller in CALLERS)  # type: ignore[union-attr]
+    found = Counter(pick_by_hash(hosts, caller).host_id for caller in CALLERS)  # type: ignore[union-attr]
     for host in hosts:
         assert found[host.host_id] / len(CALLERS) == pytest.approx(host.weight / 1000, rel=0.15)
 
 
 def test_nobody_is_kept_without_hosts() -> None:
     """3.7: no hosts means no selection."""
-    assert keep([], b"caller") is None
-    assert Callers().host(route("address", ()), request(), "192.0.2.1") is None
+    assert pick_by_hash([], b"caller") is None
+    assert StickySessions().host(route("address", ()), request(), "192.0.2.1") is None
 
 
 # ---- mapping callers to hosts ----
 
 OURS = [f"Cookie: smartgw_host={token}" for token in TOKENS]
 BOTH = f"Cookie: a=1; sid=x; smartgw_host={TOKENS[2]}; b=2"
-OTHER = token_of("another", HOSTS[2].host_id, HOSTS[2].key).decode()
+OTHER = host_token("another", HOSTS[2].host_id, HOSTS[2].key).decode()
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_the_host_of_a_caller(sticky: object, lines: list[str], host: int | None
     """3.7: the affinity cookie selects the host, provided that any tracked app cookie
     is present.
     """
-    found = Callers().host(route(sticky), request(*lines), "192.0.2.1")
+    found = StickySessions().host(route(sticky), request(*lines), "192.0.2.1")
     assert found is (None if host is None else HOSTS[host])
 
 
@@ -120,11 +120,11 @@ def test_a_value_or_an_address_has_one_host() -> None:
     found = set()
     for number in range(50):
         line = f"X-TENANT: t{number}"
-        one = Callers().host(by_header, request(line, "Cookie: a=1"), "192.0.2.1")
-        assert one is Callers().host(by_header, request(line, target="/b"), "2001:db8::1")
+        one = StickySessions().host(by_header, request(line, "Cookie: a=1"), "192.0.2.1")
+        assert one is StickySessions().host(by_header, request(line, target="/b"), "2001:db8::1")
         client = f"192.0.2.{number}"
-        other = Callers().host(by_address, request(), client)
-        assert other is Callers().host(by_address, request(line), f"::ffff:{client}")
+        other = StickySessions().host(by_address, request(), client)
+        assert other is StickySessions().host(by_address, request(line), f"::ffff:{client}")
         found |= {one, other}
     assert found == set(HOSTS)
 
@@ -135,15 +135,15 @@ def test_a_drained_host_keeps_its_callers_and_gets_no_new_ones() -> None:
     """
     leaving = entry("shop-2", drained=True)
     left = tuple(host for host in HOSTS if host.host_id != "shop-2")
-    assert Callers().host(route("cookie", left, leaving), request(OURS[2]), "") is leaving
+    assert StickySessions().host(route("cookie", left, leaving), request(OURS[2]), "") is leaving
     by_address = route("address", left, leaving)
     for number in range(100):
-        assert Callers().host(by_address, request(), f"192.0.2.{number}") in left
+        assert StickySessions().host(by_address, request(), f"192.0.2.{number}") in left
 
 
 def test_what_is_remembered_follows_the_hosts() -> None:
     """3.7: a removed host immediately loses its callers."""
-    callers = Callers()
+    callers = StickySessions()
     for sticky, line in (("cookie", OURS[1]), ("address", "X: y")):
         whole = route(sticky)
         kept = callers.host(whole, request(line), "192.0.2.1")
@@ -175,7 +175,7 @@ def test_what_is_remembered_follows_the_hosts() -> None:
 def test_an_app_sees_its_own_cookies_as_they_were_sent(sent: str, seen: str | None) -> None:
     """3.7, 3.5: the affinity cookie is removed, and everything else is unchanged."""
     whole = request("X-Before: 1", sent, "X-After: 2")
-    found = without_ours(whole)
+    found = strip_gateway_cookies(whole)
     wanted = ["X-Before: 1", *([] if seen is None else [seen]), "X-After: 2"]
     assert found.lines[1:] == [line.encode() for line in wanted]
     assert whole.lines[2] == sent.encode()  # another cluster may still have to read it
@@ -188,7 +188,7 @@ _PAIR = st.from_regex(r"[a-z]{1,4}=[!#-+\--:<-\[\]-~]{0,6}", fullmatch=True)
 def test_ours_leaves_no_trace(pairs: list[str], place: int) -> None:
     """3.7: the app gets the same header as without the affinity cookie."""
     ours = [*pairs[:place], "smartgw_host=AbC-_123", *pairs[place:]]
-    found = without_ours(request(f"Cookie: {'; '.join(ours)}"))
+    found = strip_gateway_cookies(request(f"Cookie: {'; '.join(ours)}"))
     assert found.lines[1:] == ([f"Cookie: {'; '.join(pairs)}".encode()] if pairs else [])
     sent = [pair.encode().partition(b"=") for pair in pairs]
     for wanted in {name for name, _, _ in sent}:
@@ -205,7 +205,7 @@ def answer(
     answered = HOSTS[2].host_id, HOSTS[2].key
     lines = [line.encode() for line in sent]
     asked = request(got) if got else request()
-    found = Callers().fields(route(sticky), asked, answered, status, lines, scheme.encode())
+    found = StickySessions().response_headers(route(sticky), asked, answered, status, lines, scheme.encode())
     return [line.decode().replace(TOKENS[2], "THIRD") for line in found]
 
 
@@ -251,10 +251,10 @@ def test_the_cookie_that_an_answer_gets(found: list[str], wanted: list[str]) -> 
 
 def test_the_cookie_says_nothing_of_the_inside() -> None:
     """3.7: the value hides the app and host, and differs between apps."""
-    names = {token_of(app, "shop-1", HOSTS[1].key) for app in ("shop", "another")}
+    names = {host_token(app, "shop-1", HOSTS[1].key) for app in ("shop", "another")}
     assert len(names) == 2
     assert all(len(name) == 16 and b"shop" not in name for name in names)
-    assert token_of("shop", "shop-1", HOSTS[2].key) not in names
+    assert host_token("shop", "shop-1", HOSTS[2].key) not in names
 
 
 # ---- the record field ----

@@ -8,14 +8,14 @@ import pytest
 
 from smartgw.base.errors import Reason
 from smartgw.features.apps.records import register
-from smartgw.features.apps.terms import read_terms
+from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.certificates.sites import TenantSites
-from smartgw.proxy.auth.jwt import Caller, Role, consumer_of
-from smartgw.routing.access_policy import OPEN
-from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind, is_for
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.proxy.auth.jwt import Caller, Role, authorize_consumer
+from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind, accepts_consumer
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode, key_of
-from smartgw.transport.exchange import Downstream, Exchange, no_request
+from smartgw.transport.exchange import Downstream, Exchange, placeholder_request
 
 ISSUER = "https://id.example"
 TOKEN = Caller(Role.CALLER, ISSUER, "alice", "alice", frozenset(("invoker",)))
@@ -36,20 +36,20 @@ SESSION = Caller(Role.SESSION, ISSUER, "alice", "s-1", frozenset(("invoker",)))
 )
 def test_one_rule_that_fits_is_enough(callers: list[Any], token: bool, session: bool) -> None:
     """14.1, 14.2: the serving gateway reaches the same result from the forwarded identity."""
-    terms = read_terms({"callers": callers}) or OPEN
+    terms = read_access_policy({"callers": callers}) or OPEN_ACCESS
     for caller, may in ((TOKEN, token), (SESSION, session)):
-        found = consumer_of(caller, terms, optional=terms.anyone)
+        found = authorize_consumer(caller, terms, optional=terms.anyone)
         if isinstance(found, CallerRefusal):
             assert (found.reason, may) == (Reason.NOT_ALLOWED, False)
         else:
             told = Consumer(found.kind, found.name, found.issuer, found.role)
             assert may
-            assert is_for(terms, told)
+            assert accepts_consumer(terms, told)
 
 
 def test_a_session_is_known_by_its_id() -> None:
     """8.5, 14.20: the host receives the same session ID that rate limits use."""
-    found = consumer_of(SESSION, OPEN, optional=True)
+    found = authorize_consumer(SESSION, OPEN_ACCESS, optional=True)
     assert isinstance(found, Consumer)
     assert (found.kind, found.name) == (ConsumerKind.SESSION, "s-1")
     assert found.line == b'x-smartgw-caller: session;id="s-1";issuer="https://id.example"'
@@ -58,20 +58,20 @@ def test_a_session_is_known_by_its_id() -> None:
 def test_the_store_learns_no_identity() -> None:
     """8.5, 14.20: budget and `rate_limit` keys use an opaque value for each caller."""
     client = SimpleNamespace(client_address=SimpleNamespace(peer="192.0.2.1"))
-    exchange = Exchange(cast("Downstream", client), no_request(), 0.0, 30.0)
-    assert exchange.caller_word == "192.0.2.1"
+    exchange = Exchange(cast("Downstream", client), placeholder_request(), 0.0, 30.0)
+    assert exchange.caller_key == "192.0.2.1"
     exchange.consumer = Consumer(ConsumerKind.TOKEN, "alice smith", ISSUER)
-    assert re.fullmatch("[0-9a-f]+", exchange.caller_word)
+    assert re.fullmatch("[0-9a-f]+", exchange.caller_key)
 
 
 def test_no_certificate_names_an_internal_app() -> None:
     """14.3: no certificate is ordered or renewed for an internal app."""
-    sites, desired = TenantSites(), Desired()
+    sites, desired = TenantSites(), ConfigState()
     for revision, exposure in enumerate(("public", "internal"), 1):
-        terms = read_terms({"exposure": exposure})
+        terms = read_access_policy({"exposure": exposure})
         app = register(app_id="shop", hostnames=["in.example"], terms=terms)
         draft = Draft(desired)
-        draft.take(KeyValueEntry(key_of(app), encode(app), revision, float(revision)))
-        desired, _ = draft.done(revision, "bucket")
-        assert "in.example" in sites.follow_app(desired, "shop")
+        draft.apply_entry(KeyValueEntry(key_of(app), encode(app), revision, float(revision)))
+        desired, _ = draft.build(revision, "bucket")
+        assert "in.example" in sites.apply_app(desired, "shop")
         assert bool(sites.sites) == (exposure == "public")

@@ -49,4 +49,4 @@ def test_the_index_matches_a_scan(steps: list[tuple[str, str | None, bool]]) -> 
         }
         for tenant in TENANTS:
             expected = bool(owners - {tenant or "default"})
-            assert snapshot.covers_others(tenant, domain.encode()) is expected
+            assert snapshot.covers_other_tenants(tenant, domain.encode()) is expected

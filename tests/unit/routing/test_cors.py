@@ -43,7 +43,7 @@ def completed(policy: AppPolicy, origin: bytes | None, *lines: bytes) -> list[by
     made = list(lines)
     starts = (b"set-cookie:", b"vary:", b"access-control-")
     marked = [place for place, line in enumerate(made) if line.lower().startswith(starts)]
-    cors.complete(policy, origin, made, marked)
+    cors.apply_policy(policy, origin, made, marked)
     return made
 
 
@@ -172,7 +172,7 @@ def test_an_app_without_a_list_does_its_own() -> None:
     """3.9: app without a list handles CORS itself."""
     lines = [b"Access-Control-Allow-Origin: *", b"X-A: 1"]
     assert completed(DEFAULT_POLICY, SHOP, *lines) == lines
-    assert cors.of_ours(DEFAULT_POLICY, SHOP) == [b"Vary: Origin"]
+    assert cors.gateway_error_headers(DEFAULT_POLICY, SHOP) == [b"Vary: Origin"]
 
 
 def test_cors_passthrough() -> None:
@@ -196,11 +196,11 @@ def test_interim_answers() -> None:
 def test_answers_of_ours() -> None:
     """3.9: gateway errors have CORS headers, even if the app handles CORS itself."""
     for policy in (LISTED, OPTED_OUT):
-        made = fields(cors.of_ours(policy, SHOP))
+        made = fields(cors.gateway_error_headers(policy, SHOP))
         assert made[b"access-control-allow-origin"] == SHOP
         assert made[b"vary"] == b"Origin"
-    assert cors.of_ours(LISTED, b"https://evil.example") == [b"Vary: Origin"]
-    assert cors.of_ours(UNLISTED, None) == [b"Vary: Origin"]
+    assert cors.gateway_error_headers(LISTED, b"https://evil.example") == [b"Vary: Origin"]
+    assert cors.gateway_error_headers(UNLISTED, None) == [b"Vary: Origin"]
 
 
 NAMES = ("Vary", "vary", "Access-Control-Allow-Origin", "Access-Control-X", "Set-Cookie", "X-A")

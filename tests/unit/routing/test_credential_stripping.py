@@ -2,10 +2,10 @@
 
 import pytest
 
-from smartgw.proxy.auth.api_keys import make_text
-from smartgw.routing.credentials import masked, shown, without_keys
+from smartgw.proxy.auth.api_keys import format_api_key
+from smartgw.routing.credentials import masked, extract_credential, without_keys
 
-KEY = make_text("0" * 12, "x" * 32).encode()
+KEY = format_api_key("0" * 12, "x" * 32).encode()
 PROTOCOLS = b"Sec-WebSocket-Protocol: "
 
 
@@ -19,13 +19,13 @@ PROTOCOLS = b"Sec-WebSocket-Protocol: "
 def test_the_first_login_cookie_counts_and_none_is_forwarded(
     sent: bytes, forwarded: list[bytes]
 ) -> None:
-    found = shown([sent, b"Accept: login=x"], {b"login"})
+    found = extract_credential([sent, b"Accept: login=x"], {b"login"})
     assert (found.cookie, found.changed) == (b"a.b.c", True)
     assert found.lines == [*forwarded, b"Accept: login=x"]
 
 
 def test_a_cookie_that_cannot_be_a_credential_is_not_passed_to_the_verifier() -> None:
-    assert shown([b"Cookie: login=\xff"], {b"login"}).cookie == b""
+    assert extract_credential([b"Cookie: login=\xff"], {b"login"}).cookie == b""
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_a_cookie_that_cannot_be_a_credential_is_not_passed_to_the_verifier() ->
 def test_a_credential_in_a_subprotocol_is_not_forwarded(
     offered: bytes, credential: bytes | None
 ) -> None:
-    found = shown([PROTOCOLS + b"chat, " + offered])
+    found = extract_credential([PROTOCOLS + b"chat, " + offered])
     assert (found.credential, found.valid) == (credential, credential is not None)
     assert found.subprotocol
     assert found.lines == [PROTOCOLS + b"chat"]
@@ -48,11 +48,11 @@ def test_an_open_app_never_receives_a_key_as_a_subprotocol() -> None:
 
 def test_a_credential_cannot_hide_at_the_end_of_a_long_list() -> None:
     lines = [PROTOCOLS + b"a, " * 500 + KEY, b"Cookie: " + b"a=1; " * 500 + b"login=" + KEY]
-    assert not any(KEY in line for line in shown(lines, {b"login"}).lines)
+    assert not any(KEY in line for line in extract_credential(lines, {b"login"}).lines)
 
 
 def test_a_later_header_does_not_repair_a_malformed_credential() -> None:
-    assert not shown([b"Authorization: Basic abc", b"X-Api-Key: " + KEY]).valid
+    assert not extract_credential([b"Authorization: Basic abc", b"X-Api-Key: " + KEY]).valid
 
 
 def test_a_key_in_the_target_is_masked_for_logs() -> None:

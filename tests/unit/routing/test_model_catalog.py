@@ -6,14 +6,14 @@ import pytest
 
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import Counters
-from smartgw.base.telemetry.outcomes import OF_REASON, totals
+from smartgw.base.telemetry.outcomes import OUTCOME_BY_REASON, totals
 from smartgw.features.apps.records import app_key, register
-from smartgw.features.apps.terms import read_terms, write_terms
+from smartgw.features.apps.terms import read_access_policy, write_access_policy
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.requested_model import requested_model
 from smartgw.routing.access_policy import AppProtocol
-from smartgw.routing.model_catalog import Deployment, Standing, candidates
+from smartgw.routing.model_catalog import Deployment, AppAvailability, candidates
 from smartgw.state.kinds import decode, encode
 
 MODELS: dict[str, Any] = {
@@ -27,14 +27,14 @@ MODELS: dict[str, Any] = {
 
 def test_a_record_has_the_catalog() -> None:
     """13.14, 14.1: a catalog is an app with models that uses the `llm` protocol."""
-    terms = read_terms({"catalog": {"models": MODELS, "default": "llama-3"}})
+    terms = read_access_policy({"catalog": {"models": MODELS, "default": "llama-3"}})
     assert terms is not None
     assert terms.protocol is AppProtocol.LLM
     app = register(app_id="acme", terms=terms)
     assert decode(app_key("acme"), encode(app)) == app
-    written = write_terms(terms)["catalog"]
+    written = write_access_policy(terms)["catalog"]
     assert written == {"models": MODELS, "default": "llama-3"}
-    assert write_terms(read_terms({"catalog": written}))["catalog"] == written
+    assert write_access_policy(read_access_policy({"catalog": written}))["catalog"] == written
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_a_record_has_the_catalog() -> None:
 def test_a_catalog_is_read_strictly(value: object, fault: str) -> None:
     """13.14: an invalid catalog is rejected with the location of the error."""
     with pytest.raises(ValueError, match=fault):
-        read_terms({"catalog": value})
+        read_access_policy({"catalog": value})
 
 
 def test_priority_comes_before_locality_and_weight() -> None:
@@ -67,7 +67,7 @@ def test_priority_comes_before_locality_and_weight() -> None:
         Deployment("drained", "llama", weight=0),
         Deployment("off", "suspended"),
     )
-    standings = {"provider": Standing.SERVING, "gone": Standing.AWAY, "llama": Standing.SERVING}
+    standings = {"provider": AppAvailability.SERVING, "gone": AppAvailability.AWAY, "llama": AppAvailability.SERVING}
 
     def order(*, peers: bool) -> list[str]:
         found = candidates(deployments, standings, lambda: 0.9, peers=peers)
@@ -75,7 +75,7 @@ def test_priority_comes_before_locality_and_weight() -> None:
 
     assert order(peers=False) == ["gpu", "spare", "down"]
     assert order(peers=True) == ["gpu", "gpu@peers", "down@peers", "spare", "spare@peers", "down"]
-    standings = {"llama": Standing.FULL}
+    standings = {"llama": AppAvailability.FULL}
     assert order(peers=False) == []
 
 
@@ -91,7 +91,7 @@ def test_priority_comes_before_locality_and_weight() -> None:
 def test_invalid_deployment_settings_are_rejected(llm: object, fault: str) -> None:
     models = {"m": [{"id": "gpu", "app": "llama", "llm": llm}]}
     with pytest.raises(ValueError, match=f"^catalog: {fault}"):
-        read_terms({"catalog": {"models": models}})
+        read_access_policy({"catalog": {"models": models}})
 
 
 FORM = b'--X\r\nContent-Disposition: form-data; name="model"\r\n\r\na\r\n--X--\r\n'
@@ -135,7 +135,7 @@ def test_a_form_that_could_be_read_in_two_ways_is_refused(before: bytes, after: 
 
 def test_each_request_is_counted_once() -> None:
     """13.21: every request maps to an outcome, with or without an error reason."""
-    assert OF_REASON.keys() == set(Reason)
+    assert OUTCOME_BY_REASON.keys() == set(Reason)
     counters = Counters()
     counters.requests[:] = [1, 1, 20, 0, 5, 4]
     counters.refused[:] = [0, 0, 1, 0, 2, 3]

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
-from smartgw.routing.rules.document import SomeHosts
+from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
-from smartgw.routing.table import STEP, AppUpdate, HostUpdate, RoutingTable
+from smartgw.routing.table import APPS_PER_STEP, AppUpdate, HostUpdate, RoutingTable
 from smartgw_hosts.protocol.identity import Identity
 
 BASES = ("smart-app.example", "apps.test")
@@ -226,17 +226,17 @@ def test_an_internal_app_has_names_for_the_platform_only() -> None:
     """14.3: internal hostnames come only from the record and are unknown from outside."""
     table, names = make(), (b"shop.smart-app.example", b"in.example")
 
-    def register(terms: AppTerms) -> Snapshot:
-        policy = AppPolicy(terms=terms)
+    def register(terms: AccessPolicy) -> Snapshot:
+        policy = AppPolicy(access=terms)
         table.register([AppUpdate("shop", b"shop", (b"in.example",), policy)], [])
         return table.publish()
 
-    snapshot = register(AppTerms(internal=True))
+    snapshot = register(AccessPolicy(internal=True))
     assert [snapshot.lookup(name) for name in names] == [None, None]
     assert not snapshot.serves(b"in.example")
-    found = [snapshot.lookup_inside(name) for name in names]
+    found = [snapshot.lookup_internal(name) for name in names]
     assert found == [snapshot.app("shop")] * 2 != [None, None]
-    snapshot = register(AppTerms(keys=True))
+    snapshot = register(AccessPolicy(keys=True))
     assert [snapshot.lookup(name) for name in names] == [snapshot.app("shop")] * 2
     assert snapshot.internal.get("shop") is None
 
@@ -390,7 +390,7 @@ def shown(snapshot: Snapshot) -> dict[bytes, tuple[str, AppPolicy, list[tuple[st
     }
 
 
-@given(st.lists(STEPS, max_size=12), st.sampled_from([1, 3, STEP]), st.data())
+@given(st.lists(STEPS, max_size=12), st.sampled_from([1, 3, APPS_PER_STEP]), st.data())
 def test_same_as_a_dict(
     steps: list[tuple[list[HostUpdate], list[str]] | set[str] | AppUpdate | str],
     size: int,
@@ -400,7 +400,7 @@ def test_same_as_a_dict(
     immutable, and no snapshot has a stale host entry.
     """
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("smartgw.routing.table.STEP", size)
+        patch.setattr("smartgw.routing.table.APPS_PER_STEP", size)
         compare(steps, data)
 
 
@@ -454,8 +454,8 @@ def compare(
 def test_some_hosts_by_version_and_region() -> None:
     """15.9: an upstream's hosts are recomputed only when hosts change."""
     made = make()
-    new = SomeHosts(version=(b"2.", b""))
-    here = SomeHosts(version=(b"2.", b""), region=(b"eu",))
+    new = HostSubset(version=(b"2.", b""))
+    here = HostSubset(version=(b"2.", b""), region=(b"eu",))
     described = [("h1", "1.9", "eu", 1), ("h2", "2.0", "eu", 2), ("h3", "2.1", "us", 3)]
     updates = [
         replace(update(name, "shop", weight=weight), version=version, region=region)
@@ -463,16 +463,16 @@ def test_some_hosts_by_version_and_region() -> None:
     ]
     shop = made.apply(updates, []).app("shop")
     assert shop is not None
-    part = shop.part(new)
-    assert (hosts(part), part.shares, hosts(shop.part(here))) == (["h2", "h3"], (2, 5), ["h2"])
-    assert shop.part(SomeHosts(version=(b"2.", b""))) is part
-    others = SomeHosts(without=(new,))
-    assert hosts(shop.part(others)) == ["h1"]
-    assert hosts(shop.part(SomeHosts(region=(b"us",), without=(new,)))) == ["h3"]
+    part = shop.for_upstream(new)
+    assert (hosts(part), part.shares, hosts(shop.for_upstream(here))) == (["h2", "h3"], (2, 5), ["h2"])
+    assert shop.for_upstream(HostSubset(version=(b"2.", b""))) is part
+    others = HostSubset(without=(new,))
+    assert hosts(shop.for_upstream(others)) == ["h1"]
+    assert hosts(shop.for_upstream(HostSubset(region=(b"us",), without=(new,)))) == ["h3"]
     later = made.apply([replace(updates[0], version="2.9")], []).app("shop")
     assert later is not None
-    assert hosts(later.part(new)) == hosts(later.part(others)) == ["h1", "h2", "h3"]
-    assert hosts(shop.part(new)) == ["h2", "h3"]
+    assert hosts(later.for_upstream(new)) == hosts(later.for_upstream(others)) == ["h1", "h2", "h3"]
+    assert hosts(shop.for_upstream(new)) == ["h2", "h3"]
 
 
 # ---- scale ----
@@ -502,7 +502,7 @@ def test_ten_thousand_hosts() -> None:
 
 def many(host_id: str) -> HostUpdate:
     """Return a host with enough apps for three build steps."""
-    return update(host_id, *(f"{host_id}-{number}" for number in range(3 * STEP)))
+    return update(host_id, *(f"{host_id}-{number}" for number in range(3 * APPS_PER_STEP)))
 
 
 @pytest.mark.parametrize("cause", ["hosts", "enrollments", "state"])
@@ -520,7 +520,7 @@ def test_many_apps_come_in_steps(cause: str) -> None:
     taken = [made.snapshot, made.declare(made._declared, True)]
     while made.behind:
         taken.append(made.step())
-    assert [len(one.apps) for one in taken] == [STEP * number for number in range(1, 7)]
+    assert [len(one.apps) for one in taken] == [APPS_PER_STEP * number for number in range(1, 7)]
     assert [len(routes(one)) for one in taken] == [len(BASES) * len(one.apps) for one in taken]
     assert [one.complete for one in taken] == [False] * 5 + [True]
     assert made.apply([many("h3")], []).complete
@@ -536,7 +536,7 @@ def test_a_small_change_overtakes_large_ones() -> None:
         made.step()
     assert hosts(made.snapshot.app("shop")) == ["new"]
     for number in range(100):
-        made.apply([update(f"x{one}", f"app-{one}-{number}") for one in range(STEP)], [])
+        made.apply([update(f"x{one}", f"app-{one}-{number}") for one in range(APPS_PER_STEP)], [])
         made.step()
     assert hosts(made.snapshot.app("h19-0")) == ["h19"], "nor do these wait for ever"
 
@@ -563,7 +563,7 @@ def test_a_host_loses_all_its_apps_at_once() -> None:
     assert made.behind
     for app_id in lost.apps:
         name = f"{app_id}.apps.test".encode()
-        assert hosts(snapshot.lookup(name)) == hosts(snapshot.lookup_inside(name)) == []
+        assert hosts(snapshot.lookup(name)) == hosts(snapshot.lookup_internal(name)) == []
         assert hosts(before.lookup(name)) == ["h1"]
     assert not caught_up(made).changing
     assert made.snapshot.app("h1-0") is None

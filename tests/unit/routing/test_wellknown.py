@@ -188,7 +188,7 @@ def test_every_character_that_hosts_read_as_another_is_known() -> None:
         if means or any(sign in read for sign in "/\\;?#\0"):
             assert not wellknown._FOREIGN.match(char), f"U+{code:04X}"
         if "." in read and means:
-            assert char.encode() in wellknown._STOPS, f"U+{code:04X}"
+            assert char.encode() in wellknown._PERIODS, f"U+{code:04X}"
         # The remaining characters normalize as quickly as ordinary letters.
         if not wellknown._FOREIGN.match(char) and not 0xD800 <= code < 0xE000:
             assert len(read) <= 4, f"U+{code:04X}"

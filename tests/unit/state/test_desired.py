@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from smartgw.features.apps.queries import app_names, changed_apps, get_app, name_holder
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key
-from smartgw.state.desired import Desired, Draft, FullSync, KeyValueEntry, Skipped, StateDifference
+from smartgw.state.desired import ConfigState, Draft, FullSync, KeyValueEntry, Skipped, StateDiff
 from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
@@ -25,25 +25,25 @@ def entry(record: Record, revision: int) -> KeyValueEntry:
 
 
 def taken(
-    base: Desired,
+    base: ConfigState,
     entries: Iterable[KeyValueEntry],
     sweep: FullSync | None = None,
     bucket: str = "b",
-) -> tuple[Desired, StateDifference]:
+) -> tuple[ConfigState, StateDiff]:
     """Apply all entries as a single change."""
     draft = Draft(base)
     revision = base.revision
     for some in entries:
-        draft.take(some, sweep)
+        draft.apply_entry(some, sweep)
         revision = max(revision, some.revision)
     if sweep is not None:
         for key, stored in base.records.items():
-            if sweep.missed(key, stored):
-                draft.forget(key, sweep)
-    return draft.done(revision, bucket)
+            if sweep.was_deleted(key, stored):
+                draft.remove_if_missing(key, sweep)
+    return draft.build(revision, bucket)
 
 
-def same(one: Desired, other: Desired) -> bool:
+def same(one: ConfigState, other: ConfigState) -> bool:
     """Return whether two states are equal in every respect."""
     return (
         dict(one.records.items()) == dict(other.records.items())
@@ -53,7 +53,7 @@ def same(one: Desired, other: Desired) -> bool:
     )
 
 
-def names_of(desired: Desired) -> dict[str, str]:
+def names_of(desired: ConfigState) -> dict[str, str]:
     """Map each routable name to the app that owns it."""
     found: dict[str, str] = {}
     for app in desired.all_of(App):
@@ -94,9 +94,9 @@ def last(history: Sequence[KeyValueEntry]) -> list[KeyValueEntry]:
 @given(writes())
 def test_the_way_to_a_state_does_not_matter(history: list[KeyValueEntry]) -> None:
     """1.9, 7.5: the same records give the same state and digest at every gateway."""
-    at_once, _ = taken(Desired(), history)
-    from_the_end, _ = taken(Desired(), last(history))
-    one_by_one = Desired()
+    at_once, _ = taken(ConfigState(), history)
+    from_the_end, _ = taken(ConfigState(), last(history))
+    one_by_one = ConfigState()
     for some in history:
         before = one_by_one
         one_by_one, difference = taken(one_by_one, [some])
@@ -120,7 +120,7 @@ def test_the_way_to_a_state_does_not_matter(history: list[KeyValueEntry]) -> Non
 @given(writes())
 def test_of_two_that_claim_a_name_the_first_has_it(history: list[KeyValueEntry]) -> None:
     """3.3, 5: every gateway assigns a contested name to the same app."""
-    desired, _ = taken(Desired(), history)
+    desired, _ = taken(ConfigState(), history)
     claims: dict[str, list[tuple[int, str]]] = {}
     for app in desired.all_of(App):
         stored = desired.stored(app_key(app.app_id))
@@ -134,11 +134,11 @@ def test_of_two_that_claim_a_name_the_first_has_it(history: list[KeyValueEntry])
 
 @given(writes(), st.data())
 def test_a_missed_message_heals_itself(history: list[KeyValueEntry], data: st.DataObject) -> None:
-    truth, _ = taken(Desired(), history)
+    truth, _ = taken(ConfigState(), history)
     lost = data.draw(st.sets(st.sampled_from(history)))
     began = data.draw(st.integers(0, len(history)))
     heard = [some for some in history if some not in lost]
-    desired, _ = taken(Desired(), [some for some in heard if some.revision <= began])
+    desired, _ = taken(ConfigState(), [some for some in heard if some.revision <= began])
     # Individual changes arrive during the full read, both before and after their key is read.
     sweep = FullSync("b", began, replace=False)
     whole = last(history) if data.draw(st.booleans()) else last(history[:began])
@@ -160,9 +160,9 @@ def test_another_bucket_takes_the_place_of_the_one_before(
     before: list[KeyValueEntry], after: list[KeyValueEntry]
 ) -> None:
     """A bucket restored from a backup is applied as one change, regardless of revisions."""
-    old, _ = taken(Desired(), before)
+    old, _ = taken(ConfigState(), before)
     moved = [KeyValueEntry(some.key, some.value, some.revision, some.time + 0.5) for some in after]
-    truth, _ = taken(Desired(), moved)
+    truth, _ = taken(ConfigState(), moved)
     new, difference = taken(old, last(moved), FullSync("other", len(after), replace=True), "other")
     assert same(new, truth)
     assert new.bucket == "other"
@@ -173,7 +173,7 @@ def test_another_bucket_takes_the_place_of_the_one_before(
 def test_reading_the_same_again_changes_nothing() -> None:
     """R09: a full resync of unchanged records affects no route."""
     history = [entry(register(app_id=app_id), n) for n, app_id in enumerate(APPS, 1)]
-    desired, _ = taken(Desired(), history)
+    desired, _ = taken(ConfigState(), history)
     for replace in (False, True):
         again, difference = taken(desired, history, FullSync("b", len(history), replace=replace))
         assert not difference
@@ -184,7 +184,7 @@ def test_reading_the_same_again_changes_nothing() -> None:
 def test_an_older_message_does_not_undo_a_newer_one() -> None:
     """1.2's sister: ."""
     new = entry(register(app_id="a", limit=5), 7)
-    desired, _ = taken(Desired(), [new])
+    desired, _ = taken(ConfigState(), [new])
     for some in (entry(register(app_id="a"), 3), KeyValueEntry(new.key, None, 3, 3.0), new):
         unchanged, difference = taken(desired, [some])
         assert not difference
@@ -195,7 +195,7 @@ def test_a_name_goes_to_the_next_when_its_holder_lets_go() -> None:
     """3.3: a name has one owner even while conflicts are being resolved."""
     first = register(app_id="a", hostnames=["one.example"])
     second = register(app_id="b", hostnames=["one.example", "two.example"])
-    desired, difference = taken(Desired(), [entry(first, 1), entry(second, 2)])
+    desired, difference = taken(ConfigState(), [entry(first, 1), entry(second, 2)])
     assert app_names(desired, second) == ("b", ("two.example",))
     desired, difference = taken(desired, [entry(register(app_id="a"), 3)])
     assert changed_apps(difference) == {"a", "b"}
@@ -206,7 +206,7 @@ def test_a_name_goes_to_the_next_when_its_holder_lets_go() -> None:
 def test_what_is_stored_is_found() -> None:
     """2.4: apps are found by ID, and enrollments by key."""
     enrollment = Enrollment("h", KEY, "eu-1", ())
-    desired, _ = taken(Desired(), [entry(register(app_id="aa"), 1), entry(enrollment, 2)])
+    desired, _ = taken(ConfigState(), [entry(register(app_id="aa"), 1), entry(enrollment, 2)])
     found = desired.stored(enrollment_key("eu-1", "h"))
     assert found is not None
     assert found.record == enrollment
@@ -215,9 +215,9 @@ def test_what_is_stored_is_found() -> None:
 
 @pytest.mark.parametrize("key", ["domains.zz", "keys.a.b", "rollouts.x", "unknown.x"])
 def test_features_never_get_the_key_of_an_unreadable_record(key: str) -> None:
-    draft = Draft(Desired())
-    draft.take(KeyValueEntry(key, b"{}", revision=1, time=0.0))
-    desired, difference = draft.done(1, "bucket")
+    draft = Draft(ConfigState())
+    draft.apply_entry(KeyValueEntry(key, b"{}", revision=1, time=0.0))
+    desired, difference = draft.build(1, "bucket")
     assert desired.unreadable == {key}
     assert not difference
-    assert not desired.whole()
+    assert not desired.full_diff()

@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from smartgw.base.telemetry.counters import Counters
-from smartgw.base.telemetry.problem import PartFault, ProblemType
+from smartgw.base.telemetry.problem import Finding, ProblemType
 from smartgw.control.health.status import GatewayHealth
 from smartgw.state import bus
 from smartgw.state.problems import BUCKET_LOST, STATE_DOWN
@@ -27,10 +27,10 @@ def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
     context = MagicMock()
     context.data_plane.counters.return_value = Counters()
     context.bus.connected = connected
-    context.bus.back_at = time.monotonic() - back_since
-    context.shared.faults.return_value = [
-        PartFault(BUCKET_LOST),
-        PartFault(STATE_DOWN),
+    context.bus.reconnected_at = time.monotonic() - back_since
+    context.shared.findings.return_value = [
+        Finding(BUCKET_LOST),
+        Finding(STATE_DOWN),
     ]
     health = GatewayHealth(context, MagicMock(), MagicMock())
-    assert [fault.type for fault in health.faults()] == expected
+    assert [fault.type for fault in health.findings()] == expected

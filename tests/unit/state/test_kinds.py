@@ -6,8 +6,8 @@ import pytest
 
 from smartgw.features.apps.records import App, app_key
 from smartgw.state import kinds
-from smartgw.state.desired import Desired, Draft, Entry, Index, KeyValueEntry
-from smartgw.state.kinds import Kind, decode, encode, register_kinds, subject_of
+from smartgw.state.desired import ConfigState, Draft, Entry, Index, KeyValueEntry
+from smartgw.state.kinds import Kind, decode, encode, register_kinds, describe_key
 
 
 @dataclass(frozen=True)
@@ -59,16 +59,16 @@ def test_two_kinds_cannot_share_a_prefix_or_a_model() -> None:
 def test_a_declaration_is_all_that_a_new_kind_needs() -> None:
     register_kinds([NOTES])
     note = Note("todo", "acme")
-    draft = Draft(Desired())
-    draft.take(KeyValueEntry("notes.todo", encode(note), 7, 1.0))
-    desired, difference = draft.done(7, "bucket")
-    assert difference.of("notes") == desired.whole().of("notes") == {"notes.todo"}
+    draft = Draft(ConfigState())
+    draft.apply_entry(KeyValueEntry("notes.todo", encode(note), 7, 1.0))
+    desired, difference = draft.build(7, "bucket")
+    assert difference.of("notes") == desired.full_diff().of("notes") == {"notes.todo"}
     assert [*desired.listed_records("notes", Note)] == [note]
     assert desired.index(REVISIONS).get("notes.todo") == 7
     assert desired.tenants_of(note) == ("acme",)
-    assert subject_of("notes.todo") == "note todo"
+    assert describe_key("notes.todo") == "note todo"
 
-    after, difference = desired.after({"notes.todo": None})
+    after, difference = desired.with_change({"notes.todo": None})
     assert difference.of("notes") == {"notes.todo"}
     assert not after.listed("notes")
     assert desired.get("notes.todo", Note) == note

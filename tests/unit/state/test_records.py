@@ -10,7 +10,7 @@ from smartgw.base.reserved_names import default_label
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.hosts.records import enrollment_key
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
-from smartgw.state.kinds import VERSION, Unreadable, decode, encode, key_of
+from smartgw.state.kinds import VERSION, UnreadableRecord, decode, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 
@@ -132,7 +132,7 @@ def test_what_this_version_cannot_read_is_not_read_in_part(
     key: str, value: bytes, newer: bool
 ) -> None:
     """11.2: a newer or corrupt record is skipped and left unchanged."""
-    with pytest.raises(Unreadable) as refused:
+    with pytest.raises(UnreadableRecord) as refused:
         decode(key, value)
     assert refused.value.newer is newer
     assert str(refused.value).isprintable()
@@ -154,12 +154,12 @@ def test_who_keeps_a_host_is_kept_where_it_is_said(sticky: object) -> None:
     assert app.policy.sticky == app.sticky is not None
     assert json.loads(encode(app))["sticky"] == sticky
     assert "sticky" not in json.loads(encode(SHOP))
-    with pytest.raises(Unreadable, match="sticky: must be"):
+    with pytest.raises(UnreadableRecord, match="sticky: must be"):
         decode(app_key("chat"), changed(app, sticky="cookies"))
 
 
 @given(st.binary(max_size=200))
 def test_no_bytes_do_more_than_be_skipped(value: bytes) -> None:
     """11.2: an unreadable record never causes a crash."""
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         decode(app_key("shop"), value)

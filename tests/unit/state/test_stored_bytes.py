@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.features.certificates.data.records import CERTIFICATES, CertificateRecord
-from smartgw.state.kinds import Unreadable, decode, encode, kind_of
+from smartgw.state.kinds import UnreadableRecord, decode, encode, kind_of
 
 # Each line is a key and the value that an earlier version stored. Add lines, but never edit them.
 LINES = (Path(__file__).parents[2] / "data" / "records.txt").read_text("utf-8").splitlines()
@@ -39,7 +39,7 @@ def test_unknown_fields_and_wrong_types_are_unreadable(key: str, value: bytes) -
     changes += [{name: [[None]]} for name in stored]
     changes += [{name: str(old)} for name, old in stored.items() if isinstance(old, int | float)]
     for change in changes:
-        with pytest.raises(Unreadable) as raised:
+        with pytest.raises(UnreadableRecord) as raised:
             decode(key, json.dumps(stored | change).encode())
         assert not raised.value.newer
         assert str(raised.value).isprintable()

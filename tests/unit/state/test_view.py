@@ -6,7 +6,7 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import register
 from smartgw.state.desired import KeyValueEntry
 from smartgw.state.kinds import encode, key_of
-from smartgw.state.view import GATHER, StateCache
+from smartgw.state.view import BATCH_DELAY, StateCache
 from tests.e2e.drills.fast_clock import FastClock
 
 
@@ -20,14 +20,14 @@ def test_a_write_that_is_awaited_is_in_force_at_once() -> None:
         cache = StateCache(lambda *_: None, lambda: None, lambda: False)
         began = clock.now
         if awaited:
-            clock.call_soon(lambda: cache.take(entry, swept=False))
-            await cache.in_force(1, 60.0)
+            clock.call_soon(lambda: cache.add_entry(entry, from_sync=False))
+            await cache.wait_until_applied(1, 60.0)
         else:
-            cache.take(entry, swept=False)
-            while get_app(cache.desired, "shop") is None:  # noqa: ASYNC110 - there is no event to wait for
-                await asyncio.sleep(GATHER / 10)
+            cache.add_entry(entry, from_sync=False)
+            while get_app(cache.state, "shop") is None:  # noqa: ASYNC110 - there is no event to wait for
+                await asyncio.sleep(BATCH_DELAY / 10)
         return clock.now - began
 
-    assert clock.run_until_complete(write(awaited=True)) < GATHER / 2
-    assert clock.run_until_complete(write(awaited=False)) >= GATHER
+    assert clock.run_until_complete(write(awaited=True)) < BATCH_DELAY / 2
+    assert clock.run_until_complete(write(awaited=False)) >= BATCH_DELAY
     clock.close()

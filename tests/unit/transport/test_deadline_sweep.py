@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.timeouts import NEVER, Deadlines, TimedDownstream
+from smartgw.transport.timeouts import NEVER, DeadlineChecker, TimedDownstream
 
 EARLY = 0.001
 """How many seconds early an event loop timer may fire."""
@@ -80,9 +80,9 @@ class Item:
         self.deadline = now + self.then
 
 
-def watch(clock: Clock, shortest: float = 5.0) -> Deadlines:
+def watch(clock: Clock, shortest: float = 5.0) -> DeadlineChecker:
     """Return a running deadline sweeper."""
-    deadlines = Deadlines(cast("asyncio.AbstractEventLoop", clock), shortest)
+    deadlines = DeadlineChecker(cast("asyncio.AbstractEventLoop", clock), shortest)
     deadlines.start()
     return deadlines
 

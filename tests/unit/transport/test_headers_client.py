@@ -94,12 +94,12 @@ def test_who_is_trusted(peer: str, trusted: bool) -> None:
 def test_client_of_a_trusted_proxy(told: list[bytes], client: str) -> None:
     """3.5: X-Forwarded-For is read from the right up to the first untrusted address."""
     sent = request(*[b"X-Forwarded-For: " + value for value in told])
-    assert TRUSTING.told("10.0.0.1", b"http", b"a", sent.noted)[0] == client
+    assert TRUSTING.reported_client("10.0.0.1", b"http", b"a", sent.captured)[0] == client
 
 
 def told_by(noted: dict[int, bytes]) -> str:
     """Return the client address for a request from a trusted proxy."""
-    return TRUSTING.told("10.0.0.1", b"http", b"shop.apps.test", noted)[0]
+    return TRUSTING.reported_client("10.0.0.1", b"http", b"shop.apps.test", noted)[0]
 
 
 ADDRESSES = st.one_of(st.ip_addresses().map(str), st.sampled_from(["10.0.0.2", "x", ""]))
@@ -195,7 +195,7 @@ def test_balancers_are_understood(
     """3.5, P05: the client, scheme and host are read in each format that load balancers use."""
     head = b"\r\n".join([b"GET / HTTP/1.1", b"Host: shop.apps.test", *lines])
     sent = parse_request(head, headers.trusted_request_names(), Bounds())
-    told = TRUSTING.told("10.0.0.1", b"http", sent.authority, sent.noted)
+    told = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
     assert told == ("203.0.113.9", scheme, host or b"shop.apps.test")
 
 
@@ -212,5 +212,5 @@ def test_balancers_are_understood(
 def test_what_a_trusted_proxy_does_not_tell(lines: Sequence[bytes]) -> None:
     """3.5: the gateway falls back to the connection's own values."""
     sent = request(*lines)
-    told = TRUSTING.told("10.0.0.1", b"http", sent.authority, sent.noted)
+    told = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
     assert told == ("10.0.0.1", b"http", b"shop.apps.test")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from smartgw.transport import headers
 from smartgw.transport.client_address import ForwardedHeaders
-from smartgw.transport.headers import FORWARD, FORWARDED_HOST, LINK, REQUEST_ID, VIA
+from smartgw.transport.headers import FORWARD, FORWARDED_HOST, PEER_HELLO, REQUEST_ID, VIA
 from smartgw_hosts.http.heads import Bounds, MessageRefused, RequestHead, parse_request
 
 NAMES = headers.request_names(())
@@ -38,19 +38,19 @@ def test_method_target_and_authority_arrive_as_they_were_marked(line: bytes) -> 
     there = received(headers.forward_head(sent, b"bWFyaw==", lines, b"id-1", None))
     assert (there.method, there.target) == (sent.method, sent.target)
     assert there.authority == sent.authority
-    assert (there.noted[FORWARD], there.noted[REQUEST_ID]) == (b"bWFyaw==", b"id-1")
+    assert (there.captured[FORWARD], there.captured[REQUEST_ID]) == (b"bWFyaw==", b"id-1")
     # 3.5: order, duplicates and Via are preserved; only the forward token identifies the client.
     assert there.lines == [*sent.lines, b"Via: 1.1 eu-1"]
-    assert set(there.noted) == {FORWARD, REQUEST_ID, VIA}
+    assert set(there.captured) == {FORWARD, REQUEST_ID, VIA}
 
 
 def test_the_host_that_the_client_asked_for_arrives() -> None:
     """15.11: if a route rewrites Host, the peer still passes the original host to the app."""
     sent = request()
-    changed = sent.again(sent.method, sent.target, b"pay.test", [b"Host: pay.test"])
+    changed = sent.copy(sent.method, sent.target, b"pay.test", [b"Host: pay.test"])
     there = received(headers.forward_head(changed, b"m", LINES, b"i", None))
     assert there.authority == b"pay.test"
-    assert there.noted[FORWARDED_HOST] == b"shop.test"
+    assert there.captured[FORWARDED_HOST] == b"shop.test"
 
 
 def test_framing_upgrade_and_trailers_go_along() -> None:
@@ -73,7 +73,7 @@ def test_what_differs_is_cut_out_so_that_the_rest_is_the_same() -> None:
     for number in range(3):
         head = headers.forward_head(sent, b"mark%d" % number, LINES, b"id-%d" % number, None)
         there = headers.parse_forward(head[:-4], names, Bounds())
-        assert there.noted[FORWARD] == b"mark%d" % number
+        assert there.captured[FORWARD] == b"mark%d" % number
         assert list(names.lines) == ([] if number else [*sent.lines, LINES[-1]])
         names.lines.clear()
 
@@ -91,8 +91,8 @@ def test_a_head_of_a_peer_is_read_like_any_other(lines: list[bytes]) -> None:
             found = parse(b"\r\n".join([b"GET / HTTP/1.1", *lines]), NAMES, Bounds())
         except MessageRefused as refused:
             return refused.status
-        assert parse is parse_request or FORWARD in found.noted
-        return found.authority, found.lines, {FORWARD: b"", **found.noted}
+        assert parse is parse_request or FORWARD in found.captured
+        return found.authority, found.lines, {FORWARD: b"", **found.captured}
 
     assert read(headers.parse_forward) == read(parse_request)
 
@@ -102,5 +102,5 @@ def test_marks_elsewhere_are_noted_and_go_no_further(name: bytes) -> None:
     """4.5: forward tokens never reach a host."""
     sent = request(b"X-A: 1", name + b": x", name + b": y", b"X-B: 2")
     assert sent.lines == [b"Host: shop.test", b"X-A: 1", b"X-B: 2"]
-    assert list(sent.noted) == [FORWARD if b"forward" in name else LINK]
-    assert list(sent.noted.values()) == [b"x, y"]
+    assert list(sent.captured) == [FORWARD if b"forward" in name else PEER_HELLO]
+    assert list(sent.captured.values()) == [b"x, y"]

@@ -4,7 +4,7 @@ import pytest
 from ngh2 import NeverIndexedHeader
 
 from smartgw.transport import headers, http2_fields
-from smartgw_hosts.http.heads import Bounds, FieldNames, MessageRefused, RequestHead
+from smartgw_hosts.http.heads import Bounds, HeaderClassifier, MessageRefused, RequestHead
 
 Fields = tuple[tuple[bytes, bytes], ...]
 REST = ((b"user-agent", b"test"), (b"accept", b"*/*"), (b"cookie", b"a=1"), (b"cookie", b"b=2"))
@@ -15,7 +15,7 @@ def section(method: bytes = b"GET", path: bytes = b"/a?b", host: bytes = b"shop.
     return (*(field for field in pseudo if field[1]), *REST)
 
 
-def outcome(fields: Fields, names: FieldNames, done: bool) -> object:
+def outcome(fields: Fields, names: HeaderClassifier, done: bool) -> object:
     try:
         head = http2_fields.read_request(fields, done, names, Bounds(target=100))
     except MessageRefused as refused:

@@ -5,7 +5,7 @@ from collections.abc import Container
 
 import pytest
 
-from smartgw.transport.http2_frames import FIRST_REQUESTS, MAX_FRAMES, ReceivedFrames
+from smartgw.transport.http2_frames import INITIAL_REQUESTS, MAX_FRAMES, ReceivedFrames
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
@@ -59,7 +59,7 @@ def test_many_frames_take_turns(size: int) -> None:
 def test_a_new_client_begins_few_requests_at_once() -> None:
     """3.11: the remaining requests are deferred, and each reset stays with its request."""
     pairs = [frame(1, 5, stream=n) + frame(3, 0, bytes(4), n) for n in range(1, 21, 2)]
-    first, rest = b"".join(pairs[:FIRST_REQUESTS]), b"".join(pairs[FIRST_REQUESTS:])
+    first, rest = b"".join(pairs[:INITIAL_REQUESTS]), b"".join(pairs[INITIAL_REQUESTS:])
     frames = ReceivedFrames()
     assert frames.feed(PREFACE + first + rest) == len(PREFACE + first)
     # Each response allows only one more request.

@@ -2,10 +2,10 @@
 
 import pytest
 
-from smartgw.transport.limit_headers import LimitFields, LimitPolicy
+from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 
 
-def lines_of(fields: LimitFields) -> list[bytes]:
+def lines_of(fields: LimitHeaders) -> list[bytes]:
     """Return the headers that are appended after a host's own header."""
     lines = [b"Server: a"]
     fields.add_to(lines)
@@ -16,7 +16,7 @@ def lines_of(fields: LimitFields) -> list[bytes]:
 @pytest.mark.parametrize(("used", "left"), [(1, b"599"), (600, b"0"), (601, b"0")])
 def test_the_fields_of_a_window(used: int, left: bytes) -> None:
     """6.2: the headers stay valid when usage exceeds a lowered limit."""
-    assert lines_of(LimitFields(LimitPolicy("app", 600, 120), used, 61)) == [
+    assert lines_of(LimitHeaders(LimitPolicy("app", 600, 120), used, 61)) == [
         b"X-RateLimit-Limit: 600",
         b"X-RateLimit-Remaining: " + left,
         b"X-RateLimit-Reset: 61",
@@ -27,7 +27,7 @@ def test_the_fields_of_a_window(used: int, left: bytes) -> None:
 
 def test_budgets_join_the_window() -> None:
     """14.19: each budget appears in the list headers, and some also have their own headers."""
-    fields = LimitFields(LimitPolicy("app", 600, 60), 1, 60)
+    fields = LimitHeaders(LimitPolicy("app", 600, 60), 1, 60)
     fields.budgets = [LimitPolicy("own", 50, 60, b"X-Own"), LimitPolicy("all", 900, 60, b"")]
     fields.results = (7, 1_000_001, 0, 0)
     assert lines_of(fields)[3:] == [

@@ -9,8 +9,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from smartgw.transport.peer_tls import receiving
-from smartgw_hosts.pinned_tls import key_of, sending
+from smartgw.transport.peer_tls import peer_server_context
+from smartgw_hosts.pinned_tls import peer_public_key, pinned_client_context
 from smartgw_hosts.protocol.identity import Identity
 
 _C1 = Identity.from_seed(b"1" * 32)
@@ -37,20 +37,20 @@ def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject
 
 def test_the_other_side_shows_its_identity_key() -> None:
     """4.5: the certificate has the key that the directory pins for the peer."""
-    client, server = _meet(receiving(_C1, "c1"), sending())
-    assert key_of(client) == _C1.public_key
+    client, server = _meet(peer_server_context(_C1, "c1"), pinned_client_context())
+    assert peer_public_key(client) == _C1.public_key
     assert client.version() == "TLSv1.3"
     # The sender presents no certificate, because its forward tokens authenticate it.
-    assert key_of(server) is None
+    assert peer_public_key(server) is None
 
 
 def test_older_versions_are_refused() -> None:
     """4.5: peer connections require TLS 1.3."""
-    old = sending()
+    old = pinned_client_context()
     old.minimum_version = ssl.TLSVersion.TLSv1_2
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     with pytest.raises(ssl.SSLError):
-        _meet(receiving(_C1, "c1"), old)
+        _meet(peer_server_context(_C1, "c1"), old)
 
 
 def test_a_certificate_of_another_kind_of_key_proves_nothing(tmp_path: Path) -> None:
@@ -79,4 +79,4 @@ def test_a_certificate_of_another_kind_of_key_proves_nothing(tmp_path: Path) -> 
     )
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(file)
-    assert key_of(_meet(server, sending())[0]) is None
+    assert peer_public_key(_meet(server, pinned_client_context())[0]) is None

@@ -10,7 +10,7 @@ from pydantic import Field
 from smartgw.control.api import models
 from smartgw.control.api.models import Model, Page, StoredObject, StoredPage, request_model
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Call,
     Endpoints,
     Reply,
@@ -22,7 +22,7 @@ from smartgw.control.api.resources import (
     UNAVAILABLE,
     Records,
 )
-from smartgw.control.api.responses import BadBody, parameter, tenant_named
+from smartgw.control.api.responses import BadBody, parameter, resolve_tenant
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import (
@@ -40,12 +40,12 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
 )
-from smartgw.features.apps.terms import TERMS, TermsForm, parse_terms, write_terms
-from smartgw.state.desired import Desired, StateChange
+from smartgw.features.apps.terms import ACCESS_POLICY_FIELDS, AccessPolicySpec, parse_access_policy, write_access_policy
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw_hosts.protocol.ids import check_app_id
 
 
-class AppWrite(request_model(App), TermsForm):  # type: ignore[misc]
+class AppWrite(request_model(App), AccessPolicySpec):  # type: ignore[misc]
     """The settings of an app. Omitted fields are set to their defaults."""
 
 
@@ -89,7 +89,7 @@ class Apps(StoredPage):
     apps: list[AppResource]
 
 
-class AppsPage(Page):
+class AppsQuery(Page):
     """Query parameters for listing apps."""
 
     state: AppStateName | None = Field(
@@ -97,7 +97,7 @@ class AppsPage(Page):
     )
 
 
-_TAKEN = ResponseSpec(
+_CONFLICT_RESPONSE = ResponseSpec(
     409, "A name belongs to another app, or the app was modified concurrently.", models.Error
 )
 
@@ -109,7 +109,7 @@ class AppsApi(Endpoints, tag="apps"):
         self._context = context
         self._before_deletion = before_deletion
         self._apps = Records(
-            lambda: context.durable, context.audit, kind=APPS, name="app", shown=self._app_json
+            lambda: context.store, context.audit, kind=APPS, name="app", shown=self._app_json
         )
 
     @endpoint(
@@ -117,8 +117,8 @@ class AppsApi(Endpoints, tag="apps"):
         "/api/v3/apps",
         ResponseSpec(200, "A page of apps.", Apps),
         UNAVAILABLE,
-        query=AppsPage,
-        about=About.TENANTS,
+        query=AppsQuery,
+        about=OperationScope.TENANTS,
     )
     async def list_apps(self, call: Call) -> Reply:
         """List registered apps.
@@ -147,10 +147,10 @@ class AppsApi(Endpoints, tag="apps"):
         "/api/v3/apps/{app_id}",
         ResponseSpec(200, "Replaced or unchanged.", AppResource),
         ResponseSpec(201, "Registered.", AppResource),
-        _TAKEN,
+        _CONFLICT_RESPONSE,
         UNAVAILABLE,
         versioned=True,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def put_app(self, call: Call, body: AppWrite) -> Reply:
         """Register or replace an app.
@@ -161,12 +161,12 @@ class AppsApi(Endpoints, tag="apps"):
         app_id = _app_id(call)
         app = app_of(app_id, body)
 
-        def place(name: str) -> str:
+        def pointer_for(name: str) -> str:
             names = body.hostnames
             return f"/hostnames/{names.index(name)}" if name in names else "/label"
 
-        app = replace(app, tenant=tenant_named(call.service.rights, app.tenant))
-        return await self._apps.put(call, app, {"app_id": app_id}, place)
+        app = replace(app, tenant=resolve_tenant(call.service.rights, app.tenant))
+        return await self._apps.put(call, app, {"app_id": app_id}, pointer_for)
 
     @endpoint(
         "DELETE",
@@ -187,36 +187,36 @@ class AppsApi(Endpoints, tag="apps"):
         unregistered apps, it continues to be served. To prevent that, retire the app first.
         """
         app_id = _app_id(call)
-        before_it, along = partial(self._before_deletion, app_id), partial(_without_rules, app_id)
-        return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, before_it, along)
+        before_delete, related_changes = partial(self._before_deletion, app_id), partial(_without_rules, app_id)
+        return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, before_delete, related_changes)
 
-    def _app_json(self, desired: Desired, app: App) -> dict[str, Any]:
+    def _app_json(self, desired: ConfigState, app: App) -> dict[str, Any]:
         label, hostnames = app_names(desired, app)
         bases = self._context.settings.base_domains
-        below = () if label is None else (f"{label}.{base}" for base in bases)
+        subdomains = () if label is None else (f"{label}.{base}" for base in bases)
         return {
             **APP_CODEC.dump(app, include_defaults=True, by_alias=False),
-            **write_terms(app.terms),
+            **write_access_policy(app.access),
             "internal": is_internal_app(desired, app.app_id),
-            "served": [*below, *hostnames],
+            "served": [*subdomains, *hostnames],
         }
 
 
-def app_of(app_id: str, wanted: AppWrite) -> App:
+def app_of(app_id: str, body: AppWrite) -> App:
     """Build an app record from a request body. Raises BadBody."""
     try:
-        terms = parse_terms(wanted)
+        access = parse_access_policy(body)
     except ValueError as error:
-        member, _, text = str(error).partition(": ")
-        raise BadBody((f"/{member}", text)) from None
-    return register(app_id=app_id, terms=terms, **wanted.model_dump(exclude={*TERMS}))
+        field_name, _, text = str(error).partition(": ")
+        raise BadBody((f"/{field_name}", text)) from None
+    return register(app_id=app_id, terms=access, **body.model_dump(exclude={*ACCESS_POLICY_FIELDS}))
 
 
-def _without_rules(app_id: str, desired: Desired) -> StateChange:
+def _without_rules(app_id: str, desired: ConfigState) -> StateChange:
     """Return the deletion of an app's rules. Deleting them earlier would expose the app."""
     prefix = rules_part_key(app_id, "")
     parts = (key for key in desired.listed(RULE_PARTS) if key.startswith(prefix))
-    return desired.differing(dict.fromkeys((*parts, rules_key(app_id))))
+    return desired.effective_change(dict.fromkeys((*parts, rules_key(app_id))))
 
 
 def _app_id(call: Call) -> str:

@@ -28,11 +28,11 @@ from smartgw.control.context import Context
 from smartgw.features.apps.api.apps import PolicyResource
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.status import HOSTS_AT_ONCE
-from smartgw.proxy.explain import Question
+from smartgw.features.hosts.status import HOST_BATCH_SIZE
+from smartgw.proxy.explain import ExplainRequest
 
 
-class ExplainOf(Model):
+class ExplainQuery(Model):
     """A hypothetical request."""
 
     host: str = Field(
@@ -197,7 +197,7 @@ class UnroutedHost(Model):
     reason: str = Field(examples=["lease_expired"])
 
 
-class Explained(Model):
+class RouteExplanation(Model):
     """What this gateway would do with a request, and why."""
 
     gateway: str = Field(examples=["gw-1"])
@@ -241,7 +241,7 @@ class Explained(Model):
 MAX_UNROUTED: Final = 20
 
 
-class Explain(Endpoints, tag="gateway"):
+class ExplainApi(Endpoints, tag="gateway"):
     """The `explain` endpoint. `claimed` returns the domain claims for an unknown hostname."""
 
     def __init__(
@@ -260,17 +260,17 @@ class Explain(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/explain",
-        ResponseSpec(200, "How the request would be handled.", Explained),
+        ResponseSpec(200, "How the request would be handled.", RouteExplanation),
         ResponseSpec(503, "No worker is currently serving traffic.", Error),
         relayed=True,
     )
-    async def explain(self, call: ReadCall, query: ExplainOf) -> Reply:
+    async def explain(self, call: ReadCall, query: ExplainQuery) -> Reply:
         """Explain how a request would be handled.
 
         Makes the same routing decisions as for a real request, but does not send, count or charge
         anything.
         """
-        question = Question(
+        request = ExplainRequest(
             host=query.host,
             method=query.method,
             client=query.client,
@@ -279,26 +279,26 @@ class Explain(Endpoints, tag="gateway"):
             header=query.header,
             key=query.key,
         )
-        found = await self._gateway.data_plane.explain(question)
-        if found is None:
+        explanation = await self._gateway.data_plane.explain(request)
+        if explanation is None:
             message = "no worker responded; try again"
-            raise ApiError(503, "not_ready", message, fields={"Retry-After": "1"})
-        if found["reason"] == "unknown_host" and (name := hostname_of(query.host.encode())):
-            found = {**found, "steps": [*found["steps"], *self._claimed(name.decode())]}
-        app_id = found["app_id"]
-        local = any(attempt["role"] == "local" for attempt in found["attempts"])
+            raise ApiError(503, "not_ready", message, headers={"Retry-After": "1"})
+        if explanation["reason"] == "unknown_host" and (name := hostname_of(query.host.encode())):
+            explanation = {**explanation, "steps": [*explanation["steps"], *self._claimed(name.decode())]}
+        app_id = explanation["app_id"]
+        local = any(attempt["role"] == "local" for attempt in explanation["attempts"])
         unrouted = [] if app_id is None or local else await self._unrouted(app_id)
-        durable = self._gateway.durable
+        durable = self._gateway.store
         registered = owner = None
         if app_id is not None:
             owner = self._gateway.view.owner(app_id)
             if durable is not None and durable.age is not None:
-                registered = get_app(durable.desired, app_id) is not None
+                registered = get_app(durable.state, app_id) is not None
         return Reply(
             {
                 "gateway": self._gateway.settings.gateway,
                 "cluster": self._gateway.settings.cluster,
-                **found,
+                **explanation,
                 "registered": registered,
                 "owner": owner,
                 "unrouted": unrouted,
@@ -307,26 +307,26 @@ class Explain(Endpoints, tag="gateway"):
 
     async def _unrouted(self, app_id: str) -> list[dict[str, Any]]:
         """Return the hosts that announce the app but get no requests, with the reasons."""
-        found: list[dict[str, Any]] = []
+        unrouted: list[dict[str, Any]] = []
         for number, host in enumerate(self._gateway.feature(HostsFeature).known.all()):
-            refused = dict(host.refused_apps)
-            healthy = host.state == "healthy" and app_id not in refused
-            if not healthy and (app_id in host.apps or app_id in refused):
-                reason = refused.get(app_id) or host.reason
-                found.append({"host_id": host.host_id, "state": str(host.state), "reason": reason})
-                if len(found) == MAX_UNROUTED:
+            rejected_apps = dict(host.refused_apps)
+            healthy = host.state == "healthy" and app_id not in rejected_apps
+            if not healthy and (app_id in host.apps or app_id in rejected_apps):
+                reason = rejected_apps.get(app_id) or host.reason
+                unrouted.append({"host_id": host.host_id, "state": str(host.state), "reason": reason})
+                if len(unrouted) == MAX_UNROUTED:
                     break
-            if number % HOSTS_AT_ONCE == HOSTS_AT_ONCE - 1:
+            if number % HOST_BATCH_SIZE == HOST_BATCH_SIZE - 1:
                 await asyncio.sleep(0)
-        return found
+        return unrouted
 
 
 def _client(text: str, call: Call) -> str:
     """Return the client address from the query, defaulting to the API caller's address."""
     if not text:
         # On the gateway's own hostnames, the data path sets this header, so it can't be forged.
-        told = call.request.headers.get("X-Forwarded-For", "").rpartition(",")[2].strip()
-        text = told or call.request.remote or "127.0.0.1"
+        forwarded_for = call.request.headers.get("X-Forwarded-For", "").rpartition(",")[2].strip()
+        text = forwarded_for or call.request.remote or "127.0.0.1"
     try:
         return str(ip_address(text))
     except ValueError:

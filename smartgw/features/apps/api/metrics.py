@@ -19,7 +19,7 @@ from smartgw.control.api.operations import (
 )
 from smartgw.features.apps.app_counts import AppCounts, AppTotals, CallLabels
 
-LINES_AT_ONCE: Final = 500
+LINES_PER_BATCH: Final = 500
 
 
 class AppMetricsApi(Endpoints, tag="health"):
@@ -50,7 +50,7 @@ class AppMetricsApi(Endpoints, tag="health"):
         )
         for number, line in enumerate(metrics.lines(families), 1):
             lines.append(f"{line}\n")
-            if number % LINES_AT_ONCE == 0:
+            if number % LINES_PER_BATCH == 0:
                 await asyncio.sleep(0)
         return web.Response(
             body="".join(lines).encode("utf-8"), headers={"Content-Type": metrics.CONTENT_TYPE}
@@ -123,13 +123,13 @@ def call_families(
 
 
 def _durations(app: AppTotals) -> Histogram:
-    made = Histogram(_APP_BOUNDS)
-    made.total = app.requests.seconds
+    histogram = Histogram(_APP_BOUNDS)
+    histogram.total = app.requests.seconds
     for bucket, count in app.requests.times.items():
         # A source bucket holds durations below sqrt(2**bucket) ms, and a target bound is 4**step
         # ms.
-        made.counts[min(-(-bucket // 4), len(_APP_BOUNDS))] += count
-    return made
+        histogram.counts[min(-(-bucket // 4), len(_APP_BOUNDS))] += count
+    return histogram
 
 
 def gen_ai_families(totals: Mapping[ModelLabels, ModelHistograms]) -> Iterator[Family]:

@@ -44,21 +44,21 @@ from smartgw.features.apps.records import (
     RULES,
     RulesHead,
     RulesPart,
-    cut,
+    split_rules,
     rules_key,
     rules_part_key,
 )
-from smartgw.features.apps.route_analysis import RouteAdvice, advice_on
+from smartgw.features.apps.route_analysis import RouteAdvice, route_warnings
 from smartgw.features.dns.records import ID_BYTES, part_name
-from smartgw.features.dns.store import ABANDONED
+from smartgw.features.dns.store import ORPHAN_AGE_SECONDS
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.routing.rules.describe import match_text, target_text, upstream_text
-from smartgw.routing.rules.document import OtherApp, Rules, RulesFault, RulesRefused
+from smartgw.routing.rules.document import AppUpstream, Rules, RulesViolation, RulesRefused
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
-from smartgw.state.desired import Desired
-from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
+from smartgw.state.desired import ConfigState
+from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw_hosts.protocol.ids import check_app_id
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -84,7 +84,7 @@ class RulesAdvice(Model):
     )
 
 
-class RulesWritten(Model):
+class RulesWriteResult(Model):
     """The result of storing rules."""
 
     app_id: str | None = Field(
@@ -97,13 +97,13 @@ class RulesWritten(Model):
     updated_at: Time
 
 
-class RoutesPart(Model):
+class RoutesQuery(Model):
     """Query parameters for listing routes."""
 
     limit: PageSize = DEFAULT_PAGE
 
 
-class ShownRoute(Model):
+class RouteSummary(Model):
     """One match condition of a route."""
 
     name: str = Field(examples=["beta"])
@@ -115,30 +115,30 @@ class ShownRoute(Model):
     plugins: list[str] = Field(examples=[["basic_auth"]])
 
 
-class ShownUpstream(Model):
+class UpstreamSummary(Model):
     """An upstream that routes can send requests to."""
 
     name: str = Field(examples=["v2"])
     to: str = Field(examples=["its hosts of version 2.*"])
 
 
-class ShownRules(Model):
+class RulesSummary(Model):
     """A summary of an app's rules. If there are no routes, all requests go to the app's hosts."""
 
-    routes: list[ShownRoute] = Field(
+    routes: list[RouteSummary] = Field(
         description="Routes in evaluation order. The first match wins."
     )
     found: int = Field(examples=[1], description="The total number of match conditions.")
-    upstreams: list[ShownUpstream]
+    upstreams: list[UpstreamSummary]
     plugins: list[str] = Field(
         examples=[["headers"]], description="Plugins that run for every request."
     )
 
 
-_UNKNOWN = ResponseSpec(404, "The app is not registered.", Error)
-_WRITTEN = (
-    ResponseSpec(200, "Replaced or unchanged.", RulesWritten),
-    ResponseSpec(201, "Created.", RulesWritten),
+_UNKNOWN_APP_RESPONSE = ResponseSpec(404, "The app is not registered.", Error)
+_WRITE_RESPONSES = (
+    ResponseSpec(200, "Replaced or unchanged.", RulesWriteResult),
+    ResponseSpec(201, "Created.", RulesWriteResult),
     CONFLICT,
     UNAVAILABLE,
 )
@@ -150,8 +150,8 @@ _LONG_KEY: Final = re.compile(
 """Matches a TOML key with an excessive number of parts, which would take quadratic time
 to parse.
 """
-_RULES: Final = "/api/v3/apps/{app_id}/rules"
-_PLUGINS: Final = "/api/v3/plugins"
+_RULES_PATH: Final = "/api/v3/apps/{app_id}/rules"
+_PLUGINS_PATH: Final = "/api/v3/plugins"
 
 
 class RulesApi(Endpoints, tag="apps"):
@@ -164,7 +164,7 @@ class RulesApi(Endpoints, tag="apps"):
 
     def __init__(
         self,
-        durable: Callable[[], DurableState | None],
+        durable: Callable[[], StateStore | None],
         audit: Audit,
         plugins: Callable[[], Path | None],
     ) -> None:
@@ -173,9 +173,9 @@ class RulesApi(Endpoints, tag="apps"):
         self._records = Records(
             durable, audit, kind=RULES, name="rules", shown=_summary, with_etag=False
         )
-        self._aside = TenantExecutor()
+        self._executor = TenantExecutor()
 
-    @endpoint("GET", _RULES, ResponseSpec(200, "The rules document."), UNAVAILABLE, versioned=True)
+    @endpoint("GET", _RULES_PATH, ResponseSpec(200, "The rules document."), UNAVAILABLE, versioned=True)
     async def read_rules(self, call: Call) -> Reply:
         """Get an app's rules.
 
@@ -186,31 +186,31 @@ class RulesApi(Endpoints, tag="apps"):
         durable = self._durable()
         if reply.status != 200 or durable is None:
             return reply
-        document = get_rules(durable.desired, app_id)
+        document = get_rules(durable.state, app_id)
         return replace(reply, body=json.loads(document or b"{}"))
 
     @endpoint(
         "GET",
         "/api/v3/apps/{app_id}/routes",
-        ResponseSpec(200, "The routes.", ShownRules),
+        ResponseSpec(200, "The routes.", RulesSummary),
         UNAVAILABLE,
     )
-    async def read_routes(self, call: Call, query: RoutesPart) -> Reply:
+    async def read_routes(self, call: Call, query: RoutesQuery) -> Reply:
         """List an app's routes.
 
         Returns a summary of each route in evaluation order, without secrets.
         """
         app_id, durable = _app_id(call), self._durable()
-        document = None if durable is None else get_rules(durable.desired, app_id)
+        document = None if durable is None else get_rules(durable.state, app_id)
         try:
-            shown = await self._aside.run(call.tenants, _in_short, app_id, document or b"{}")
+            summary = await self._executor.run(call.tenants, _summarize_rules, app_id, document or b"{}")
         except ValueError as error:
             # The rules were written by a different gateway version.
             raise unavailable(f"the rules cannot be read: {error}") from None
-        return Reply({**shown, "routes": shown["routes"][: query.limit]})
+        return Reply({**summary, "routes": summary["routes"][: query.limit]})
 
     @endpoint(
-        "PUT", _RULES, *_WRITTEN, _UNKNOWN, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES
+        "PUT", _RULES_PATH, *_WRITE_RESPONSES, _UNKNOWN_APP_RESPONSE, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES
     )
     async def put_rules(self, call: Call) -> Reply:
         """Replace an app's rules.
@@ -220,14 +220,14 @@ class RulesApi(Endpoints, tag="apps"):
         sees a mix of old and new rules. `advice` lists unreachable routes.
         """
         app_id = _app_id(call)
-        value, rules = await self._aside.run(call.tenants, read_body, call, app_rules.read)
+        value, rules = await self._executor.run(call.tenants, read_body, call, app_rules.read)
         durable = self._durable()
         if durable is not None and durable.age is not None:
-            _check_apps(durable.desired, app_id, rules)
+            _check_apps(durable.state, app_id, rules)
         return await self._put(call, app_id, value, rules)
 
     @endpoint(
-        "GET", _PLUGINS, ResponseSpec(200, "The plugins document."), UNAVAILABLE, versioned=True
+        "GET", _PLUGINS_PATH, ResponseSpec(200, "The plugins document."), UNAVAILABLE, versioned=True
     )
     async def read_plugins(self, call: Call) -> Reply:
         """Get the global plugins.
@@ -236,14 +236,14 @@ class RulesApi(Endpoints, tag="apps"):
         """
         return await self.read_rules(call)
 
-    @endpoint("PUT", _PLUGINS, *_WRITTEN, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES)
+    @endpoint("PUT", _PLUGINS_PATH, *_WRITE_RESPONSES, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES)
     async def put_plugins(self, call: Call) -> Reply:
         """Replace the global plugins.
 
         Accepts JSON or TOML with a `plugins` list. Global plugins run for all apps, before each
         app's own plugins. An empty list removes them.
         """
-        value, plugins = await self._aside.run(
+        value, plugins = await self._executor.run(
             call.tenants, read_body, call, app_rules.read_platform
         )
         return await self._put(call, PLATFORM, value, Rules(plugins=plugins))
@@ -251,15 +251,15 @@ class RulesApi(Endpoints, tag="apps"):
     async def _put(self, call: Call, app_id: str, value: object, rules: Rules) -> Reply:
         """Store a rules document and add any warnings to the reply."""
         reply = await self._store(call, app_id, value)
-        advice = await self._aside.run(call.tenants, advice_for, app_id, rules, self._plugins())
+        advice = await self._executor.run(call.tenants, advice_for, app_id, rules, self._plugins())
         return replace(reply, body={**reply.body, "advice": advice})
 
     async def _store(self, call: Call, app_id: str, value: object) -> Reply:
         """Store a rules document, writing the parts first and the head record last."""
-        content, *pieces = cut(canonical(value))
+        content, *pieces = split_rules(canonical_json(value))
         subject = {"app_id": app_id}
         durable = self._durable()
-        before = frozenset[str]() if durable is None else _parts(durable.desired, app_id)
+        before = frozenset[str]() if durable is None else _parts(durable.state, app_id)
         if durable is None or not (pieces or before):
             return await self._records.put(call, RulesHead(app_id, content), subject)
         parts = [
@@ -277,14 +277,14 @@ class RulesApi(Endpoints, tag="apps"):
             # Delete the orphaned parts so that a tenant cannot fill up the state. Keep them after a
             # 503, because the head may still have been stored.
             if refused.status != 503:
-                await _sweep(durable, app_id, frozenset(head.parts))
+                await _delete_unused_parts(durable, app_id, frozenset(head.parts))
             raise
-        await _sweep(durable, app_id, before)
+        await _delete_unused_parts(durable, app_id, before)
         return reply
 
     @endpoint(
         "DELETE",
-        _RULES,
+        _RULES_PATH,
         ResponseSpec(204, "The rules were deleted."),
         CONFLICT,
         UNAVAILABLE,
@@ -297,10 +297,10 @@ class RulesApi(Endpoints, tag="apps"):
         """
         app_id = _app_id(call)
         durable = self._durable()
-        before = frozenset[str]() if durable is None else _parts(durable.desired, app_id)
+        before = frozenset[str]() if durable is None else _parts(durable.state, app_id)
         reply = await self._records.delete(call, rules_key(app_id), {"app_id": app_id})
         if durable is not None and before:
-            await _sweep(durable, app_id, before)
+            await _delete_unused_parts(durable, app_id, before)
         return reply
 
 
@@ -318,14 +318,14 @@ def read_body(call: Call, read: Callable[[object], T]) -> tuple[object, T]:
         value = parse_object(_as_json(call.body.decode()) if is_toml else call.body)
         return value, read(value)
     except RulesRefused as refused:
-        raise _refused(*_with_lines(refused.faults, call.body.decode())) from None
+        raise _bad_rules_error(*_with_lines(refused.faults, call.body.decode())) from None
     except ValueError as error:
         raise BadBody(
             ("", f"is not {'valid TOML' if is_toml else 'a valid JSON object'}: {error}")
         ) from None
 
 
-def _with_lines(faults: tuple[RulesFault, ...], text: str) -> list[RulesFault]:
+def _with_lines(faults: tuple[RulesViolation, ...], text: str) -> list[RulesViolation]:
     """Add a line number to each error, unless the document has only one line."""
     if "\n" not in text.strip():
         return list(faults)
@@ -338,7 +338,7 @@ def _with_lines(faults: tuple[RulesFault, ...], text: str) -> list[RulesFault]:
     ]
 
 
-def canonical(value: object) -> bytes:
+def canonical_json(value: object) -> bytes:
     """Serialize a document for storage. Raises BadBody if it is too large."""
     document = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
     if len(document) > MAX_BYTES:
@@ -356,7 +356,7 @@ def _as_json(text: str) -> bytes:
         raise ValueError("the document is nested too deeply") from None
 
 
-def _check_apps(desired: Desired, app_id: str, rules: Rules) -> None:
+def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
     """Reject rules for an unregistered app, or with another tenant's app as an upstream."""
     app = get_app(desired, app_id)
     if app is None:
@@ -364,35 +364,35 @@ def _check_apps(desired: Desired, app_id: str, rules: Rules) -> None:
         raise ApiError(404, "unknown_app", message)
     faults = []
     for name, upstream in rules.upstreams:
-        if isinstance(upstream, OtherApp):
+        if isinstance(upstream, AppUpstream):
             other = get_app(desired, upstream.app_id)
             if other is None or other.tenant != app.tenant:
                 message = f"app {upstream.app_id} is not registered in the same tenant"
-                faults.append(RulesFault(f"/upstreams/{name}/app", message))
+                faults.append(RulesViolation(f"/upstreams/{name}/app", message))
     if faults:
-        raise _refused(*faults)
+        raise _bad_rules_error(*faults)
 
 
-def _refused(*faults: RulesFault) -> BadBody:
+def _bad_rules_error(*faults: RulesViolation) -> BadBody:
     return BadBody(*((fault.pointer, fault.message) for fault in faults))
 
 
 def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str, str | None]]:
     """Return warnings about likely mistakes. `folder` is the Python plugin directory."""
-    found = [*advice_on(RouteTable(app_id, rules))]
-    lists = [(None, rules.plugins), *((route.name, route.plugins) for route in rules.routes)]
-    for name, plugins in lists:
+    warnings = [*route_warnings(RouteTable(app_id, rules))]
+    plugin_lists = [(None, rules.plugins), *((route.name, route.plugins) for route in rules.routes)]
+    for name, plugins in plugin_lists:
         for plugin in plugins:
             if isinstance(plugin, PythonPlugin) and not (
                 folder and (folder / plugin.file).exists()
             ):
-                why = f"{plugin.file} is missing from plugins.dir"
-                found.append(RouteAdvice(name, f"this gateway keeps the previous rules: {why}"))
-    return [asdict(one) for one in found]
+                reason = f"{plugin.file} is missing from plugins.dir"
+                warnings.append(RouteAdvice(name, f"this gateway keeps the previous rules: {reason}"))
+    return [asdict(warning) for warning in warnings]
 
 
 @lru_cache(maxsize=16)
-def _in_short(app_id: str, document: bytes) -> dict[str, Any]:
+def _summarize_rules(app_id: str, document: bytes) -> dict[str, Any]:
     """Return a `RulesSummary` of a document. Cached because dashboards poll every second."""
     rules = app_rules.read(parse_object(document), strict=False)
     rows = RouteTable(app_id, rules).rows
@@ -408,12 +408,12 @@ def _in_short(app_id: str, document: bytes) -> dict[str, Any]:
             for row in rows[:MAX_PAGE]
         ],
         "found": len(rows),
-        "upstreams": [{"name": name, "to": upstream_text(one)} for name, one in rules.upstreams],
+        "upstreams": [{"name": name, "to": upstream_text(upstream)} for name, upstream in rules.upstreams],
         "plugins": [plugin.name for plugin in rules.plugins],
     }
 
 
-def _summary(_: Desired, head: RulesHead) -> dict[str, Any]:
+def _summary(_: ConfigState, head: RulesHead) -> dict[str, Any]:
     """Summarize rules for the audit log and the API response without exposing secrets."""
     return {
         "app_id": head.app_id or None,
@@ -422,25 +422,25 @@ def _summary(_: Desired, head: RulesHead) -> dict[str, Any]:
     }
 
 
-def _parts(desired: Desired, app_id: str) -> frozenset[str]:
+def _parts(desired: ConfigState, app_id: str) -> frozenset[str]:
     """Return the names of the parts of an app's rules."""
     head = desired.get(rules_key(app_id), RulesHead)
     return frozenset(() if head is None else head.parts)
 
 
-async def _sweep(durable: DurableState, app_id: str, before: frozenset[str]) -> None:
+async def _delete_unused_parts(durable: StateStore, app_id: str, before: frozenset[str]) -> None:
     """Delete the superseded parts in `before`, and parts left behind by interrupted writes."""
-    desired, prefix = durable.desired, rules_part_key(app_id, "")
+    desired, prefix = durable.state, rules_part_key(app_id, "")
     needed = _parts(desired, app_id)
-    needless = [
+    unused_keys = [
         key
         for key in desired.listed(RULE_PARTS)
         if key.startswith(prefix)
         and (stored := desired.stored(key)) is not None
         and (name := key.removeprefix(prefix)) not in needed
-        and (name in before or time.time() - stored.time > ABANDONED)
+        and (name in before or time.time() - stored.time > ORPHAN_AGE_SECONDS)
     ]
-    for key in needless:
+    for key in unused_keys:
         try:
             await durable.delete(key)
         except (Conflict, StateUnavailable) as error:

@@ -9,27 +9,27 @@ from urllib.parse import quote, urlencode
 
 from smartgw.cli import installation
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
-    ask_each,
+    query_gateways,
     endpoints,
-    name_silent,
+    report_failed_gateways,
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, plural, print_result, table, width
+from smartgw.cli.output import with_label, plural, print_result, table, width
 from smartgw.cli.parser import Command, argument, key_id
 from smartgw.cli.suggest import nearest
-from smartgw.cli.tables import hosts_table, problems_list
+from smartgw.cli.tables import hosts_table, problem_lines
 
 EXAMPLES = f"""\
 Accepts a URL, a hostname, or the ID of an app, host, cluster, gateway or request (error pages show
 the request ID). No request is sent to the app, and nothing counts against limits or budgets. One
 gateway in each cluster is queried.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw explain shop.smart-app.example
   smartgw explain 'https://shop.smart-app.example/cart?item=7'
@@ -40,11 +40,11 @@ examples:
   smartgw explain shop.smart-app.example --header 'Cookie: sid=31d4d96e; smartgw_host=kX2b'
   smartgw explain shop.smart-app.example --path /.well-known/smartgw/challenge --json
 """
-_MAX_ID = 64
-_KNOWN_BY = ("host", "requests", "listed", "itself", "problems")
+_MAX_ID_LENGTH = 64
+_LOOKUP_FIELDS = ("host", "requests", "listed", "itself", "problems")
 _SUBJECTS = ("cluster", "gateway", "host")
-_MORE = ("client", "origin", "header", "key")
-_NO_HOSTNAME = ("unknown_host", "bad_hostname")
+_OPTIONAL_PARAMS = ("client", "origin", "header", "key")
+_UNKNOWN_HOST_REASONS = ("unknown_host", "bad_hostname")
 _ID = re.compile(r"[\w:-]+")
 """Matches IDs. Hostnames other than local ones contain a dot, so they don't match."""
 _URL = re.compile(
@@ -54,63 +54,63 @@ _URL = re.compile(
 
 
 def run(args: argparse.Namespace) -> int:
-    host, path = requested(args.host)
-    asked = {"host": host, "method": args.method, "path": args.path or path}
-    asked |= {name: getattr(args, name) for name in _MORE if getattr(args, name)}
+    host, path = split_url(args.host)
+    params = {"host": host, "method": args.method, "path": args.path or path}
+    params |= {name: getattr(args, name) for name in _OPTIONAL_PARAMS if getattr(args, name)}
     direct = endpoints(args)
-    gateways, missing = installation.everywhere(direct)
-    installation.warn_of_missing("explain", missing)
-    found = _explained(gateways, asked)
-    told = [gateway for gateway in found if "error" not in gateway]
-    meant = None
-    if told and all(each["reason"] in _NO_HOSTNAME for each in told):
-        there = gateways[found.index(told[0])]
-        apps = dict(ApiClient(there).app_hostnames())
+    gateways, missing = installation.all_endpoints(direct)
+    installation.warn_about_missing_clusters("explain", missing)
+    results = _query_gateways(gateways, params)
+    responses = [gateway for gateway in results if "error" not in gateway]
+    suggested_host = None
+    if responses and all(response["reason"] in _UNKNOWN_HOST_REASONS for response in responses):
+        first_gateway = gateways[results.index(responses[0])]
+        apps = dict(ApiClient(first_gateway).app_hostnames())
         if served := apps.get(host):
-            found = _explained(gateways, asked | {"host": served[0]})
+            results = _query_gateways(gateways, params | {"host": served[0]})
         else:
-            meant = nearest_hostname(host, [name for names in apps.values() for name in names])
-            code = _explain_id(direct, args, meant)
+            suggested_host = nearest_hostname(host, [name for names in apps.values() for name in names])
+            code = _explain_id(direct, args, suggested_host)
             if code is not None:
                 return code
-    told = [gateway for gateway in found if "error" not in gateway]
-    problems = _problems([gateways[found.index(one)] for one in told], told)
+    responses = [gateway for gateway in results if "error" not in gateway]
+    problems = _problems([gateways[results.index(item)] for item in responses], responses)
     sections: list[Iterable[str]] = [
-        chain([""] if number else [], _text(one)) for number, one in enumerate(followed(told))
+        chain([""] if number else [], _text(item)) for number, item in enumerate(sort_by_serving_cluster(responses))
     ]
-    if meant is not None:
-        sections.append([f"did you mean {meant}?"])
+    if suggested_host is not None:
+        sections.append([f"did you mean {suggested_host}?"])
     if problems:
-        sections.append(chain([""], problems_list([problems])))
-    print_result(args, {"gateways": found, "problems": problems}, chain(*sections))
-    return name_silent("explain", found)
+        sections.append(chain([""], problem_lines([problems])))
+    print_result(args, {"gateways": results, "problems": problems}, chain(*sections))
+    return report_failed_gateways("explain", results)
 
 
 def _problems(
-    gateways: Sequence[ApiEndpoint], told: Sequence[Mapping[str, Any]]
+    gateways: Sequence[ApiEndpoint], responses: Sequence[Mapping[str, Any]]
 ) -> list[Mapping[str, Any]]:
     """Return the open problems that relate to the results, including those of other clusters."""
-    if not told:
+    if not responses:
         return []
-    concerned = {
-        *(("app", one["app_id"]) for one in told),
-        *(("domain", one["hostname"]) for one in told),
-        *(("cluster", one["owner"]) for one in told),
-        *(("cluster", attempt["cluster"]) for one in told for attempt in one["attempts"]),
+    subjects = {
+        *(("app", item["app_id"]) for item in responses),
+        *(("domain", item["hostname"]) for item in responses),
+        *(("cluster", item["owner"]) for item in responses),
+        *(("cluster", attempt["cluster"]) for item in responses for attempt in item["attempts"]),
     }
-    found = ApiClient(*gateways).get("/api/v3/problems")["problems"]
+    problems = ApiClient(*gateways).get("/api/v3/problems")["problems"]
     return [
         problem
-        for problem in found
+        for problem in problems
         if problem["resolved_at"] is None
-        and (problem["subject"]["kind"], problem["subject"]["name"]) in concerned
+        and (problem["subject"]["kind"], problem["subject"]["name"]) in subjects
         # Less severe cluster problems affect only individual hosts, which are already listed.
         and (problem["subject"]["kind"] != "cluster" or problem["severity"] == "critical")
     ]
 
 
 def _explain_id(
-    gateways: Sequence[ApiEndpoint], args: argparse.Namespace, meant: str | None
+    gateways: Sequence[ApiEndpoint], args: argparse.Namespace, suggested_host: str | None
 ) -> int | None:
     """Describe the object with this ID. Return the exit code, or None for a hostname.
 
@@ -118,39 +118,39 @@ def _explain_id(
         CommandError: The ID is unknown. The message suggests a similar hostname, if any.
     """
     text = args.host.strip()
-    found = []
-    if len(text) <= _MAX_ID:
+    results = []
+    if len(text) <= _MAX_ID_LENGTH:
         # Only the gateway that served a request knows its id.
-        everyone, _ = installation.everywhere(gateways, every_gateway=True)
-        found = ask_each(everyone, lambda gateway: _look_up(gateway, text))
-    if any(gateway.get(kind) for gateway in found for kind in _KNOWN_BY):
-        print_result(args, {"gateways": found}, _describe_id(found, text))
-        return name_silent("explain", found)
+        all_gateways, _ = installation.all_endpoints(gateways, every_gateway=True)
+        results = query_gateways(all_gateways, lambda gateway: _look_up(gateway, text))
+    if any(gateway.get(kind) for gateway in results for kind in _LOOKUP_FIELDS):
+        print_result(args, {"gateways": results}, _describe_id(results, text))
+        return report_failed_gateways("explain", results)
     if not _ID.fullmatch(text):
         return None
-    silent = any("error" in gateway for gateway in found)
+    has_unreachable = any("error" in gateway for gateway in results)
     raise CommandError(
-        f"{text} was not found{' on the gateways that responded' if silent else ''}: it is not an "
+        f"{text} was not found{' on the gateways that responded' if has_unreachable else ''}: it is not an "
         "app, host, cluster, gateway or recently failed "
-        f"request{'' if meant is None else f'; did you mean {meant}?'}"
+        f"request{'' if suggested_host is None else f'; did you mean {suggested_host}?'}"
     )
 
 
-def requested(text: str) -> tuple[str, str]:
+def split_url(text: str) -> tuple[str, str]:
     """Split a URL into the host (with port) and the path (with query).
 
     The scheme is optional, and any username and password are removed. Raises CommandError.
     """
-    found = _URL.fullmatch(text.strip())
-    assert found is not None
-    if found["scheme"] and found["scheme"].lower() not in ("http", "https", "ws", "wss"):
+    match = _URL.fullmatch(text.strip())
+    assert match is not None
+    if match["scheme"] and match["scheme"].lower() not in ("http", "https", "ws", "wss"):
         raise CommandError(
-            f"unsupported scheme {found['scheme']}://; use https:// or a plain hostname"
+            f"unsupported scheme {match['scheme']}://; use https:// or a plain hostname"
         )
-    host = found["authority"].rpartition("@")[2]
-    path = found["path"] if found["path"].startswith("/") else f"/{found['path']}"
+    host = match["authority"].rpartition("@")[2]
+    path = match["path"] if match["path"].startswith("/") else f"/{match['path']}"
     # Browsers display non-ASCII characters in the address bar but send them encoded.
-    return _ascii_host(host), re.sub("[^!-~]+", lambda shown: quote(shown[0]), path)
+    return _ascii_host(host), re.sub("[^!-~]+", lambda unescaped: quote(unescaped[0]), path)
 
 
 def _ascii_host(host: str) -> str:
@@ -176,49 +176,49 @@ def nearest_hostname(host: str, names: Sequence[str]) -> str | None:
         name.partition(".")[0]: name for name in names if domain in ("", name.partition(".")[2])
     }
     if labels:
-        found = nearest(label, labels)
-        return None if found is None else labels[found]
+        closest = nearest(label, labels)
+        return None if closest is None else labels[closest]
     return nearest(f"{label}.{domain}", names)
 
 
-def _explained(gateways: Sequence[ApiEndpoint], asked: Mapping[str, str]) -> list[dict[str, Any]]:
-    path = f"/api/v3/explain?{urlencode(asked)}"
-    return ask_each(gateways, lambda gateway: ApiClient(gateway).get(path))
+def _query_gateways(gateways: Sequence[ApiEndpoint], params: Mapping[str, str]) -> list[dict[str, Any]]:
+    path = f"/api/v3/explain?{urlencode(params)}"
+    return query_gateways(gateways, lambda gateway: ApiClient(gateway).get(path))
 
 
-def followed(found: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+def sort_by_serving_cluster(results: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     """Sort the explanations so that the first one describes what the client would get.
 
     That explanation comes from the cluster that serves the request, because each gateway knows only
     its own hosts.
     """
-    if not found or found[0]["outcome"] != "forwarded":
-        return list(found)
-    without = {gateway["cluster"] for gateway in found if _has_no_host(gateway)}
-    asked = [attempt["cluster"] for attempt in found[0]["attempts"]]
-    answering = next((cluster for cluster in asked if cluster not in without), None)
-    if answering is None:
+    if not results or results[0]["outcome"] != "forwarded":
+        return list(results)
+    empty_clusters = {gateway["cluster"] for gateway in results if _has_no_host(gateway)}
+    clusters = [attempt["cluster"] for attempt in results[0]["attempts"]]
+    serving_cluster = next((cluster for cluster in clusters if cluster not in empty_clusters), None)
+    if serving_cluster is None:
         refused = {"outcome": "refused", "status": 503, "reason": "no_upstream"}
-        return [{**found[0], **refused}, *found[1:]]
-    return sorted(found, key=lambda gateway: gateway["cluster"] != answering)
+        return [{**results[0], **refused}, *results[1:]]
+    return sorted(results, key=lambda gateway: gateway["cluster"] != serving_cluster)
 
 
-def _has_no_host(found: Mapping[str, Any]) -> bool:
-    local = any(attempt["role"] == "local" for attempt in found["attempts"])
-    return not local and (found["outcome"] == "forwarded" or found["reason"] == "no_upstream")
+def _has_no_host(explanation: Mapping[str, Any]) -> bool:
+    local = any(attempt["role"] == "local" for attempt in explanation["attempts"])
+    return not local and (explanation["outcome"] == "forwarded" or explanation["reason"] == "no_upstream")
 
 
-def _text(found: Mapping[str, Any]) -> Iterator[str]:
-    yield f"{found['gateway']} of cluster {found['cluster']}: {_verdict(found)}"
-    for step in found["steps"]:
-        yield from beside(f"  {step['step']:<10} ", step["result"])
-    if found["app_id"] is not None:
-        yield f"  app        {found['app_id']}{_about(found)}"
-    for number, attempt in enumerate(found["attempts"]):
+def _text(explanation: Mapping[str, Any]) -> Iterator[str]:
+    yield f"{explanation['gateway']} of cluster {explanation['cluster']}: {_outcome_text(explanation)}"
+    for step in explanation["steps"]:
+        yield from with_label(f"  {step['step']:<10} ", step["result"])
+    if explanation["app_id"] is not None:
+        yield f"  app        {explanation['app_id']}{_app_details(explanation)}"
+    for number, attempt in enumerate(explanation["attempts"]):
         word = "first" if not number else "then"
-        aside = ", circuit open after repeated failures" if attempt["circuit_open"] else ""
+        circuit_note = ", circuit open after repeated failures" if attempt["circuit_open"] else ""
         deployment = f", deployment {attempt['deployment']}" if attempt.get("deployment") else ""
-        yield f"  {word:<10} {attempt['role']}: {attempt['cluster']}{deployment}{aside}"
+        yield f"  {word:<10} {attempt['role']}: {attempt['cluster']}{deployment}{circuit_note}"
         if attempt["hosts"]:
             rows = [("HOST", "ADDRESS", "WEIGHT", "IN FLIGHT", "")]
             rows += [
@@ -227,45 +227,45 @@ def _text(found: Mapping[str, Any]) -> Iterator[str]:
                     host["address"],
                     str(host["weight"]),
                     str(host["outstanding"]),
-                    _trouble(host),
+                    _host_warning(host),
                 )
                 for host in attempt["hosts"]
             ]
             yield from (f"             {line}" for line in table(rows, width() - 13))
             if (more := attempt["hosts_total"] - len(attempt["hosts"])) > 0:
                 yield f"             ... and {more} more"
-    for host in found["unrouted"]:
+    for host in explanation["unrouted"]:
         yield f"  skipped    {host['host_id']} is {host['state']}: {host['reason']}"
-    if cors := found["cors"]:
-        may = "may" if cors["allowed"] else "may not"
-        yield f"  cors       origin {cors['origin']} {may} read the response"
+    if cors := explanation["cors"]:
+        permission = "may" if cors["allowed"] else "may not"
+        yield f"  cors       origin {cors['origin']} {permission} read the response"
 
 
-def _trouble(host: Mapping[str, Any]) -> str:
+def _host_warning(host: Mapping[str, Any]) -> str:
     if fault := host.get("error"):
         return str(fault)
     return "suspect" if host["suspect"] else "failing" if host.get("failing") else ""
 
 
-def _verdict(found: Mapping[str, Any]) -> str:
-    match found["outcome"]:
+def _outcome_text(explanation: Mapping[str, Any]) -> str:
+    match explanation["outcome"]:
         case "served":
             return "served by a local host"
         case "forwarded":
-            return f"forwarded to {found['attempts'][0]['cluster']}"
+            return f"forwarded to {explanation['attempts'][0]['cluster']}"
         case "preflight":
             return "204 response to a CORS preflight"
         case "api":
             return "answered by the gateway's own API"
-    return f"{found['status']} {found['reason']}"
+    return f"{explanation['status']} {explanation['reason']}"
 
 
-def _about(found: Mapping[str, Any]) -> str:
+def _app_details(explanation: Mapping[str, Any]) -> str:
     facts = []
-    if found["registered"] is not None:
-        facts.append("registered" if found["registered"] else "not registered, but announced")
-    if found["owner"] is not None:
-        facts.append(f"owned by {found['owner']}")
+    if explanation["registered"] is not None:
+        facts.append("registered" if explanation["registered"] else "not registered, but announced")
+    if explanation["owner"] is not None:
+        facts.append(f"owned by {explanation['owner']}")
     return f" ({', '.join(facts)})" if facts else ""
 
 
@@ -273,19 +273,19 @@ def _look_up(gateway: ApiEndpoint, text: str) -> dict[str, Any]:
     """Return what a gateway knows about an ID."""
     api = ApiClient(gateway)
     status = api.get("/api/v3/status")
-    own = status["gateway"]
+    identity = status["gateway"]
     host = api.request("GET", f"/api/v3/hosts/{segment(text)}")
     requests = api.get(f"/api/v3/requests?{urlencode({'id': text})}")
     problems = api.get("/api/v3/problems")["problems"]
     clusters = status.get("peers", {}).get("clusters", [])
     return {
-        "gateway": own["id"],
-        "cluster": own["cluster"],
+        "gateway": identity["id"],
+        "cluster": identity["cluster"],
         "host": host.body if host.status == 200 else None,
         "requests": requests["requests"],
         "listed": next((cluster for cluster in clusters if cluster["id"] == text), None),
-        "itself": status["readiness"] if text in (own["id"], own["cluster"]) else None,
-        "problems": [one for one in problems if _is_about(one, text)],
+        "itself": status["readiness"] if text in (identity["id"], identity["cluster"]) else None,
+        "problems": [item for item in problems if _is_about(item, text)],
     }
 
 
@@ -296,24 +296,24 @@ def _is_about(problem: Mapping[str, Any], text: str) -> bool:
     return named and problem["resolved_at"] is None
 
 
-def _describe_id(found: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]:
+def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]:
     """Yield the output lines for a known ID, starting with any problems."""
-    told = [gateway for gateway in found if "error" not in gateway]
-    if any(gateway["problems"] for gateway in told):
-        yield from problems_list(gateway["problems"] for gateway in told)
+    responses = [gateway for gateway in results if "error" not in gateway]
+    if any(gateway["problems"] for gateway in responses):
+        yield from problem_lines(gateway["problems"] for gateway in responses)
     # List the entry gateway before the gateways that it forwarded the request to.
-    seen = [(gateway, request) for gateway in told for request in gateway["requests"]]
-    seen.sort(key=lambda one: one[1]["from_cluster"] is not None)
-    for gateway, request in seen:
+    requests = [(gateway, request) for gateway in responses for request in gateway["requests"]]
+    requests.sort(key=lambda item: item[1]["from_cluster"] is not None)
+    for gateway, request in requests:
         yield from _request(f"{gateway['gateway']} of cluster {gateway['cluster']}", request)
-    for _, request in seen[:1]:
+    for _, request in requests[:1]:
         url = f"{request['hostname']}{request['path']}"
         yield f"See what happens now: smartgw explain {url} --method {request['method']}"
-    listed = next((gateway["listed"] for gateway in told if gateway["listed"]), None)
+    listed = next((gateway["listed"] for gateway in responses if gateway["listed"]), None)
     if listed is not None:
         yield f"cluster {text} is {listed['state']}"
-        yield from beside("  gateways   ", ", ".join(listed["gateways"]))
-    for gateway in told:
+        yield from with_label("  gateways   ", ", ".join(listed["gateways"]))
+    for gateway in responses:
         name = f"{gateway['gateway']} of cluster {gateway['cluster']}"
         if ready := gateway["itself"]:
             missing = "; ".join(ready["missing"])
@@ -326,17 +326,17 @@ def _describe_id(found: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]
 def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
     yield f"{name}: {request['status'] or 'no response'} {request['reason']}"
     url = f"{request['hostname']}{request['path']}"
-    yield from beside("  why        ", request["message"])
-    yield from beside("  request    ", f"{request['method']} {url} from {request['client_ip']}")
+    yield from with_label("  why        ", request["message"])
+    yield from with_label("  request    ", f"{request['method']} {url} from {request['client_ip']}")
     yield f"  when       {request['time']}, took {request['duration_seconds']} s"
-    ways = [
+    details = [
         *([f"app {request['app_id']}"] if request["app_id"] else []),
         *([f"host {request['host_id']}"] if request["host_id"] else []),
         *([f"forwarded by {request['from_cluster']}"] if request["from_cluster"] else []),
         *([f"answered by {request['cluster']}"] if request["cluster"] else []),
         plural(request["attempts"], "attempts"),
     ]
-    yield from beside("  routing    ", ", ".join(ways))
+    yield from with_label("  routing    ", ", ".join(details))
 
 
 COMMAND = Command(
@@ -355,7 +355,7 @@ COMMAND = Command(
             help="additional request header, such as Cookie",
         ),
         argument("--key", metavar="ID", type=key_id, help="ID of the caller's API key"),
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=run,
 )

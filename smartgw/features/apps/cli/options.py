@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from smartgw.cli.errors import CommandError
-from smartgw.cli.parser import argument, checked
+from smartgw.cli.parser import argument, argument_type
 from smartgw.routing.access_policy import CALLER_KINDS, check_printable
 from smartgw.routing.policy import read_sticky
 
@@ -58,12 +58,12 @@ def changed_fields(
     """
     changes: dict[str, Any] = {}
     for option in options:
-        if (given := getattr(args, option.dest)) is None:
+        if (raw_value := getattr(args, option.dest)) is None:
             continue
         current = {**app, **changes}
         if option.field == "llm" and current.get("protocol") != "llm":
             raise CommandError("The --llm-* options apply only to LLM apps. Add --protocol llm.")
-        value = option.convert(given)
+        value = option.convert(raw_value)
         if option.subfield:
             merged = {**(current.get(option.field) or {}), option.subfield: value}
             value = {name: setting for name, setting in merged.items() if setting is not None}
@@ -86,8 +86,8 @@ def _limit(text: str, maximum: int) -> int:
 
 def _sticky(text: str) -> str | dict[str, str]:
     """Convert a `--sticky` argument to its API value, or to "" for off."""
-    by, colon, name = text.partition(":")
-    value: str | dict[str, str] = {by: name} if colon else text
+    kind, colon, name = text.partition(":")
+    value: str | dict[str, str] = {kind: name} if colon else text
     if text == "off":
         return ""
     try:
@@ -108,11 +108,11 @@ def _pair(text: str) -> tuple[str, str]:
 def _caller(text: str) -> str | dict[str, str]:
     if text in CALLER_KINDS:
         return text
-    by, _, rest = text.partition(":")
+    kind, _, rest = text.partition(":")
     name, _, issuer = rest.rpartition("@")
     with suppress(ValueError):
-        if by in ("role", "subject"):
-            return {"issuer": check_printable("issuer", issuer), by: check_printable(by, name)}
+        if kind in ("role", "subject"):
+            return {"issuer": check_printable("issuer", issuer), kind: check_printable(kind, name)}
     allowed = "anyone, keys, sessions, role:ROLE@ISSUER or subject:SUBJECT@ISSUER"
     raise argparse.ArgumentTypeError(f"{text!r} must be {allowed}")
 
@@ -162,7 +162,7 @@ def _llm_value(name: str, metavar: str, parse: Callable[[str], object], descript
         f"llm.{name}",
         lambda value: None if value == _DEFAULT else value,
         metavar=metavar,
-        type=checked(lambda text: text if text == _DEFAULT else parse(text)),
+        type=argument_type(lambda text: text if text == _DEFAULT else parse(text)),
         help=f'{description}, or "{_DEFAULT}"',
     )
 
@@ -175,7 +175,7 @@ def _llm_pairs(
         convert,
         nargs="*",
         metavar=metavar,
-        type=checked(_named_number),
+        type=argument_type(_named_number),
         help=f"{description}; omit the values to reset",
     )
 
@@ -288,5 +288,5 @@ OPTIONS: Final = (
     Option("state", choices=STATES, help="lifecycle state of the app"),
 )
 """The options of `smartgw apps set`, in the order of its help."""
-MEMBERS: Final = (*dict.fromkeys(option.field for option in OPTIONS), "catalog")
+WRITABLE_FIELDS: Final = (*dict.fromkeys(option.field for option in OPTIONS), "catalog")
 """The writable fields. A PUT replaces the whole app, so a change must send all of them back."""

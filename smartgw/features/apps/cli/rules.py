@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.source_lines import SourceLines
-from smartgw.cli.client import GATEWAY, WHERE, ApiClient, action, done, segment
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, ApiClient, action, response_body, segment
 from smartgw.cli.errors import CommandError
 from smartgw.cli.files import read_source
 from smartgw.cli.output import listing, plural, print_result
 from smartgw.cli.parser import Command, argument
-from smartgw.cli.wait import WAIT, conclude, patient
+from smartgw.cli.wait import WAIT_OPTIONS, print_write_result, connect_for_write
 
 if TYPE_CHECKING:
     from smartgw.routing.rules.table import RouteTable
@@ -31,7 +31,7 @@ rules.APP is used.
 `test` changes nothing. With --log, it lists the logged requests that the new rules would route
 differently. Access logs omit headers, cookies and queries, so some results may be inconclusive.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw rules show shop
   smartgw rules show shop --json > rules.json
@@ -60,39 +60,39 @@ _MAX_ROWS: Final = 50
 
 def run(args: argparse.Namespace) -> int:
     if args.action == "test":
-        return _try(args, _table(args.app, _RulesFile(args.file, args.app)))
-    api, query = patient(args)
+        return _dry_run(args, _table(args.app, _RulesFile(args.file, args.app)))
+    api, query = connect_for_write(args)
     path = f"/api/v3/apps/{segment(args.app)}/rules"
     if args.action == "delete":
-        answer = api.request("DELETE", path + query)
-        answers = None if answer.status == 404 else done(answer, (200, 204))
-        return conclude(
-            args, {"removed": args.app, **(answers or {})}, [f"{args.app} has no rules"]
+        response = api.request("DELETE", path + query)
+        wait_result = None if response.status == 404 else response_body(response, (200, 204))
+        return print_write_result(
+            args, {"removed": args.app, **(wait_result or {})}, [f"{args.app} has no rules"]
         )
     if args.action == "set":
         file = _RulesFile(args.file, args.app)
         body = json.dumps(file.rules, default=str).encode()
-        answer = api.request(
+        response = api.request(
             "PUT", path + query, body, headers={"Content-Type": "application/json"}
         )
-        if faults := answer.detail("errors"):
-            raise file.invalid((one["pointer"], one["message"]) for one in faults)
-        if pointer := answer.detail("pointer"):
-            raise file.invalid([(pointer, answer.error.removeprefix(f"{pointer}: "))])
-        written = api.result(answer, name=args.app)
-        advice = [f"note: {each['message']}" for each in written["advice"]]
+        if faults := response.detail("errors"):
+            raise file.invalid((violation["pointer"], violation["message"]) for violation in faults)
+        if pointer := response.detail("pointer"):
+            raise file.invalid([(pointer, response.error.removeprefix(f"{pointer}: "))])
+        written = api.result(response, name=args.app)
+        advice = [f"note: {item['message']}" for item in written["advice"]]
         if file.unused:
             advice.append(f"note: only rules.{args.app} was used; for the rest, run smartgw apply")
-        become = "stored" if query else "applied"
-        return conclude(args, written, [f"the rules for {args.app} were {become}", *advice])
-    value = _current(api, path)
-    return print_result(args, value, _order(_table(args.app, value)))
+        outcome = "stored" if query else "applied"
+        return print_write_result(args, written, [f"the rules for {args.app} were {outcome}", *advice])
+    value = _current_rules(api, path)
+    return print_result(args, value, _route_lines(_table(args.app, value)))
 
 
-def _current(api: ApiClient, path: str) -> dict[str, Any]:
+def _current_rules(api: ApiClient, path: str) -> dict[str, Any]:
     """Return an app's current rules, or an empty document if it has none."""
-    answer = api.request("GET", path)
-    return {} if answer.status == 404 else dict(done(answer))
+    response = api.request("GET", path)
+    return {} if response.status == 404 else dict(response_body(response))
 
 
 def _table(app: str, source: "_RulesFile | Mapping[str, Any]") -> "RouteTable":
@@ -105,10 +105,10 @@ def _table(app: str, source: "_RulesFile | Mapping[str, Any]") -> "RouteTable":
         if isinstance(source, _RulesFile):
             return RouteTable(app, read(source.rules))
         return RouteTable(app, read(source, strict=False))
-    except RulesRefused as refused:
+    except RulesRefused as error:
         if isinstance(source, _RulesFile):
-            raise source.invalid((one.pointer, one.message) for one in refused.faults) from None
-        faults = "\n".join(f"{fault.pointer or '/'}: {fault.message}" for fault in refused.faults)
+            raise source.invalid((violation.pointer, violation.message) for violation in error.faults) from None
+        faults = "\n".join(f"{fault.pointer or '/'}: {fault.message}" for fault in error.faults)
         raise CommandError(faults) from None
 
 
@@ -149,7 +149,7 @@ class _RulesFile:
 # ---- route order ----
 
 
-def _order(table: "RouteTable") -> Iterator[str]:
+def _route_lines(table: "RouteTable") -> Iterator[str]:
     from smartgw.routing.rules.describe import match_text, target_text
 
     rows = [
@@ -163,37 +163,37 @@ def _order(table: "RouteTable") -> Iterator[str]:
         )
         for number, row in enumerate(table.rows, 1)
     ]
-    heads = ("", "ROUTE", "PRIORITY", "MATCH", "PLUGINS", "TO")
-    yield from listing(heads, rows, "no routes: all requests go to the app's hosts")
+    headings = ("", "ROUTE", "PRIORITY", "MATCH", "PLUGINS", "TO")
+    yield from listing(headings, rows, "no routes: all requests go to the app's hosts")
 
 
 # ---- dry run ----
 
 
-def _try(args: argparse.Namespace, table: "RouteTable") -> int:
+def _dry_run(args: argparse.Namespace, table: "RouteTable") -> int:
     """Print how the proposed rules would change routing."""
-    from smartgw.features.apps.route_analysis import advice_on
+    from smartgw.features.apps.route_analysis import route_warnings
 
-    advice = [*advice_on(table)]
-    notes = [f"note: {each.message}" for each in advice]
-    told = {"advice": [asdict(each) for each in advice]}
+    advice = [*route_warnings(table)]
+    notes = [f"note: {warning.message}" for warning in advice]
+    advice_json = {"advice": [asdict(warning) for warning in advice]}
     if args.log is None:
-        return print_result(args, told, [*notes, *_order(table)])
-    elsewhere, unsure, total = _replay(args, table)
-    rows = [(str(count), *kind) for kind, count in elsewhere.most_common()]
-    found = [
+        return print_result(args, advice_json, [*notes, *_route_lines(table)])
+    rerouted, uncertain, total = _replay(args, table)
+    rows = [(str(count), *kind) for kind, count in rerouted.most_common()]
+    entries = [
         {"count": count, "request": request, "before": before, "after": after}
-        for (request, before, after), count in elsewhere.most_common()
+        for (request, before, after), count in rerouted.most_common()
     ]
-    heads = ("COUNT", "REQUEST", "BEFORE", "AFTER")
-    lines = [*notes, *listing(heads, rows, "no requests would be routed differently", _MAX_ROWS)]
-    lines.append(f"{elsewhere.total()} of {plural(total, 'requests')} would be routed differently")
-    if unsure:
+    headings = ("COUNT", "REQUEST", "BEFORE", "AFTER")
+    lines = [*notes, *listing(headings, rows, "no requests would be routed differently", _MAX_ROWS)]
+    lines.append(f"{rerouted.total()} of {plural(total, 'requests')} would be routed differently")
+    if uncertain:
         lines.append(
-            f"{unsure} more may be affected, depending on headers, cookies or queries that are "
+            f"{uncertain} more may be affected, depending on headers, cookies or queries that are "
             "not logged"
         )
-    result = {**told, "elsewhere": found, "unsure": unsure, "requests": total}
+    result = {**advice_json, "elsewhere": entries, "unsure": uncertain, "requests": total}
     return print_result(args, result, lines)
 
 
@@ -208,8 +208,8 @@ def _replay(
     """
     from smartgw.features.apps.route_analysis import outcomes, past_outcome
 
-    elsewhere: Counter[tuple[str, str, str]] = Counter()
-    unsure = total = 0
+    rerouted: Counter[tuple[str, str, str]] = Counter()
+    uncertain = total = 0
     try:
         with args.log.open(encoding="ascii") as log:
             for text in log:
@@ -221,12 +221,12 @@ def _replay(
                 after = outcomes(table, line) if table.rows else [""]
                 if before not in after:
                     request = f"{line['method']} {line['hostname']}{line['uri']}"
-                    elsewhere[request, before or "-", " or ".join(after) or "-"] += 1
+                    rerouted[request, before or "-", " or ".join(after) or "-"] += 1
                 elif len(after) > 1:
-                    unsure += 1
+                    uncertain += 1
     except (OSError, ValueError, KeyError) as error:
         raise CommandError(f"{args.log}: is not an access log: {error}") from None
-    return elsewhere, unsure, total
+    return rerouted, uncertain, total
 
 
 _APP = argument("app", metavar="APP", help="app ID")
@@ -234,12 +234,12 @@ _FILE = argument("file", metavar="FILE", help="JSON or TOML file with the rules,
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     defaults={"wait": False, "wait_timeout": None},
     actions={
         "show": action("show an app's rules in evaluation order", _APP),
-        "set": action("replace an app's rules", _APP, _FILE, *WAIT),
+        "set": action("replace an app's rules", _APP, _FILE, *WAIT_OPTIONS),
         "test": action(
             "validate a rules file and preview its effect",
             _APP,
@@ -248,6 +248,6 @@ COMMAND = Command(
                 "--log", metavar="FILE", type=Path, help="access log to replay against the rules"
             ),
         ),
-        "delete": action("delete all of an app's rules", _APP, *WAIT),
+        "delete": action("delete all of an app's rules", _APP, *WAIT_OPTIONS),
     },
 )

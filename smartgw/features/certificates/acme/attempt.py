@@ -13,80 +13,80 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import Locked, Vault
-from smartgw.features.certificates.acme.authorities import KNOWN, LOCAL, Authorities
-from smartgw.features.certificates.acme.dns_challenge import DnsProofs
-from smartgw.features.certificates.acme.order_lease import HeldOrder, NotOrdered, in_thread
-from smartgw.features.certificates.acme.propagation import Witnesses
+from smartgw.base.vault import DecryptionError, Encryptor
+from smartgw.features.certificates.acme.authorities import PUBLIC_CAS, LOCAL, CaAccounts
+from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
+from smartgw.features.certificates.acme.order_lease import OrderLease, PreflightFailed, in_thread
+from smartgw.features.certificates.acme.propagation import PropagationTracker
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site
-from smartgw.features.domains.names import is_wildcard, proven_at
-from smartgw.features.domains.prober import Judge, fetch
-from smartgw.features.domains.proofs import PROVEN, FileLook, ProofFault
+from smartgw.features.domains.names import is_wildcard, proof_domain
+from smartgw.features.domains.prober import AddressCheck, fetch
+from smartgw.features.domains.proofs import PROVEN, FileCheck, ProofFailure
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.interface import StateUnavailable
-from smartgw_certs.account import AuthorityFacts, ChallengeProof, OrderFailed, OrderWanted
-from smartgw_certs.admission import Obstacle, Used, Wanted, Way, admit
-from smartgw_certs.caa import Caa, CaaLook, CaaQuestion, CaaVerdict, persists
-from smartgw_certs.checks import CertificateRefused, read
+from smartgw_certs.account import AccountInfo, ChallengeProof, OrderFailed, OrderRequest
+from smartgw_certs.admission import Obstacle, RateLimitUsage, OrderCandidate, ChallengeType, admit
+from smartgw_certs.caa import Caa, CaaLookup, CaaIssuer, CaaVerdict, is_persistent_proof
+from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import DAY, Consequence, Then
-from smartgw_dns.authority import Authority
+from smartgw_certs.schedule import DAY, RetryDecision, NextAction
+from smartgw_dns.authority import NameServerClient
 
-ACME_FOLDER: Final = "/.well-known/acme-challenge/"
+ACME_CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 PERSIST_LABEL: Final = "_validation-persist"
-_MOST_ADDRESSES: Final = 8
+_MAX_ADDRESSES: Final = 8
 
 
-class OwnLook:
+class PreflightChecks:
     """Runs the preflight checks for an order.
 
     `check_address` rejects addresses that must not be dialed. `port` returns the port that CAs use
     for HTTP validation.
     """
 
-    def __init__(self, authority: Authority, judge: Judge, port: Callable[[], int]) -> None:
-        self._authority = authority
-        self._judge = judge
+    def __init__(self, resolver: NameServerClient, check_address: AddressCheck, port: Callable[[], int]) -> None:
+        self._resolver = resolver
+        self._check_address = check_address
         self._port = port
 
-    async def over_http(self, name: str, token: str, answer: str) -> str:
+    async def check_http(self, name: str, token: str, answer: str) -> str:
         """Fetch the challenge from each address of a hostname. Return an error, or "" on success.
 
         A blocked address is reported only if there is no other error.
         """
-        addresses = await self._authority.addresses(name)
+        addresses = await self._resolver.addresses(name)
         if not addresses:
-            return f"{ProofFault.HTTP_UNREACHABLE}: {name} has no address"
+            return f"{ProofFailure.HTTP_UNREACHABLE}: {name} has no address"
 
-        async def at(ip: str) -> str:
-            async def only(_: str) -> tuple[str, ...]:
+        async def check_ip(ip: str) -> str:
+            async def resolve_to_ip(_: str) -> tuple[str, ...]:
                 return (ip,)
 
-            look = FileLook(name, f"{ACME_FOLDER}{token}", answer, self._port())
-            found = await fetch(look, only, self._judge)
-            return "" if found == PROVEN else f"{found.reason}: {ip}: {found.seen}"
+            check = FileCheck(name, f"{ACME_CHALLENGE_PATH}{token}", answer, self._port())
+            result = await fetch(check, resolve_to_ip, self._check_address)
+            return "" if result == PROVEN else f"{result.reason}: {ip}: {result.seen}"
 
-        faults = [*filter(None, await asyncio.gather(*map(at, addresses[:_MOST_ADDRESSES])))]
-        return min(faults, key=lambda one: one.startswith(ProofFault.ADDRESS_REFUSED), default="")
+        errors = [*filter(None, await asyncio.gather(*map(check_ip, addresses[:_MAX_ADDRESSES])))]
+        return min(errors, key=lambda item: item.startswith(ProofFailure.ADDRESS_REFUSED), default="")
 
-    async def caa(self, domain: str, question: CaaQuestion) -> CaaVerdict:
+    async def caa(self, domain: str, issuer: CaaIssuer) -> CaaVerdict:
         """Check whether a domain's CAA records allow a CA to issue certificates."""
-        look, verdict = CaaLook(domain, question), None
+        lookup, verdict = CaaLookup(domain, issuer), None
         while verdict is None:
-            said = await self._authority.resolve(look.name, "CAA")
-            records = [Caa(*one) for one in said.caa] if said.answers else None
-            verdict = look.take(records, said.target)
+            response = await self._resolver.resolve(lookup.name, "CAA")
+            records = [Caa(*item) for item in response.caa] if response.is_definitive else None
+            verdict = lookup.feed(records, response.target)
         return verdict
 
-    async def persistent(self, domain: str) -> list[str]:
+    async def persistent_records(self, domain: str) -> list[str]:
         """Return the domain's dns-persist-01 TXT records."""
-        said = await self._authority.resolve(f"{PERSIST_LABEL}.{proven_at(domain)}", "TXT")
-        return [text.decode("utf-8", "replace") for text in said.texts]
+        response = await self._resolver.resolve(f"{PERSIST_LABEL}.{proof_domain(domain)}", "TXT")
+        return [text.decode("utf-8", "replace") for text in response.texts]
 
 
-MOST_ISSUES: Final = 5
+MAX_ISSUE_HISTORY: Final = 5
 
 _log = logging.getLogger(__name__)
 
@@ -97,216 +97,216 @@ class Orderer:
     def __init__(
         self,
         settings: Callable[[], Settings],
-        authorities: Authorities,
-        vault: Vault,
-        proofs: DnsProofs,
-        looks: OwnLook,
-        witnesses: Witnesses,
-        wall: Callable[[], float],
+        accounts: CaAccounts,
+        encryptor: Encryptor,
+        proofs: DnsChallengePublisher,
+        preflight: PreflightChecks,
+        propagation: PropagationTracker,
+        clock: Callable[[], float],
     ) -> None:
-        self.authorities = authorities
+        self.accounts = accounts
         self._settings = settings
-        self._vault = vault
+        self._encryptor = encryptor
         self._proofs = proofs
-        self._wall = wall
-        self.looks = looks
-        self._witnesses = witnesses
-        self._ordering = WeakValueDictionary[str, asyncio.Lock]()
+        self._clock = clock
+        self.preflight = preflight
+        self._propagation = propagation
+        self._order_locks = WeakValueDictionary[str, asyncio.Lock]()
 
     async def order(
-        self, order: HeldOrder, site: Site, authority: str, used: Used
-    ) -> Consequence | None:
+        self, order: OrderLease, site: Site, ca: str, usage: RateLimitUsage
+    ) -> RetryDecision | None:
         """Run an order and store its progress. Return how to retry if it failed, or None.
 
         Raises:
             Conflict: Another gateway has taken over the order.
             StateUnavailable: The order's progress cannot be stored.
         """
-        _log.info("certificates: ordering a certificate for %s from %s", site.names[0], authority)
-        keeping = asyncio.create_task(order.keep(), name="certificate lease")
-        doing = asyncio.create_task(self._sign(order, site, authority, used), name="certificate")
-        follows = None
+        _log.info("certificates: ordering a certificate for %s from %s", site.names[0], ca)
+        lease_task = asyncio.create_task(order.keep_alive(), name="certificate lease")
+        order_task = asyncio.create_task(self._sign(order, site, ca, usage), name="certificate")
+        decision = None
         try:
-            await asyncio.wait((doing, keeping), return_when=asyncio.FIRST_COMPLETED)
-            if keeping.done():
-                keeping.result()
-            after = self._issued(order.record, authority, *await doing)
-        except NotOrdered as refused:
-            after = order.record.unordered(str(refused), int(self._wall()))
-        except (OrderFailed, CertificateRefused, Locked) as failed:
-            follows = Consequence(Then.OPERATOR if isinstance(failed, Locked) else Then.LATER)
-            if isinstance(failed, OrderFailed):
-                follows = failed.consequence
-            after = order.record.failed(str(failed), follows, int(self._wall()))
+            await asyncio.wait((order_task, lease_task), return_when=asyncio.FIRST_COMPLETED)
+            if lease_task.done():
+                lease_task.result()
+            updated = self._issued_record(order.record, ca, *await order_task)
+        except PreflightFailed as rejection:
+            updated = order.record.preflight_failed(str(rejection), int(self._clock()))
+        except (OrderFailed, CertificateRefused, DecryptionError) as error:
+            decision = RetryDecision(NextAction.OPERATOR if isinstance(error, DecryptionError) else NextAction.RETRY_LATER)
+            if isinstance(error, OrderFailed):
+                decision = error.consequence
+            updated = order.record.failed(str(error), decision, int(self._clock()))
         finally:
-            for task in (keeping, doing):
+            for task in (lease_task, order_task):
                 task.cancel()
-            if order.shown_at is not None:
+            if order.txt_name is not None:
                 # A failed cleanup must not lose the certificate. The next order overwrites the
                 # record.
-                with contextlib.suppress(NotOrdered, StateUnavailable):
-                    await self._proofs.put(order.shown_at, ())
-        await order.write(after)
-        if after.reason:
+                with contextlib.suppress(PreflightFailed, StateUnavailable):
+                    await self._proofs.put(order.txt_name, ())
+        await order.write(updated)
+        if updated.reason:
             _log.warning(
-                "certificates: cannot obtain a certificate for %s: %s", site.names[0], after.reason
+                "certificates: cannot obtain a certificate for %s: %s", site.names[0], updated.reason
             )
         else:
             _log.info("certificates: the new certificate for %s is active", site.names[0])
-        return follows
+        return decision
 
     async def _sign(
-        self, order: HeldOrder, site: Site, authority: str, used: Used
+        self, order: OrderLease, site: Site, ca: str, usage: RateLimitUsage
     ) -> tuple[bytes, bytes]:
-        if authority == LOCAL:
-            root = await self.authorities.own(site.names[0])
-            return await in_thread(lambda: root.sign(site.names, self._wall()))
-        account = await self.authorities.account(authority)
-        facts = await in_thread(account.ask)
-        ways = await self._admit(order, site, facts, used, public=authority in KNOWN)
-        before = order.record
-        wanted = OrderWanted(
+        if ca == LOCAL:
+            root = await self.accounts.private_ca(site.names[0])
+            return await in_thread(lambda: root.sign(site.names, self._clock()))
+        account = await self.accounts.account(ca)
+        account_info = await in_thread(account.ensure_registered)
+        challenge_types = await self._admit(order, site, account_info, usage, public=ca in PUBLIC_CAS)
+        previous = order.record
+        request = OrderRequest(
             site.names,
-            ways,
+            challenge_types,
             self._settings().section(AcmeConfig).profile or "",
-            before.id if before.issued is not None and before.authority == authority else "",
+            previous.id if previous.issued is not None and previous.authority == ca else "",
         )
         loop = asyncio.get_running_loop()
 
         def prove(proofs: Sequence[ChallengeProof]) -> None:
-            shown = self._prove(order, proofs, site.shown_at)
-            asyncio.run_coroutine_threadsafe(shown, loop).result()
+            publishing = self._prove(order, proofs, site.txt_name)
+            asyncio.run_coroutine_threadsafe(publishing, loop).result()
 
         # A tenant's orders run one at a time, because two of its names can share a DNS challenge
         # record. The tenant's servers control how long validation takes, so other tenants must not
         # wait in the same queue.
-        queue = "gateway" if site.app_id is None else f"tenant {before.tenant}"
-        async with self._ordering.setdefault(queue, asyncio.Lock()):
-            return await in_thread(lambda: account.order(wanted, prove))
+        queue = "gateway" if site.app_id is None else f"tenant {previous.tenant}"
+        async with self._order_locks.setdefault(queue, asyncio.Lock()):
+            return await in_thread(lambda: account.order(request, prove))
 
     # ---- before the order ----
 
     async def _admit(
         self,
-        order: HeldOrder,
+        order: OrderLease,
         site: Site,
-        facts: AuthorityFacts,
-        used: Used,
+        account_info: AccountInfo,
+        usage: RateLimitUsage,
         *,
         public: bool,
-    ) -> list[Way]:
+    ) -> list[ChallengeType]:
         """Return the usable challenge types, best first. Raises PreflightFailed."""
         name, record = site.names[0], order.record
-        open_ways, fault = set[Way](), ""
-        caa = {site.way: await self._caa(site, facts, site.way)}
-        if await self._persists(site, facts):
-            open_ways.add(Way.DNS_PERSIST)
-            caa[Way.DNS_PERSIST] = await self._caa(site, facts, Way.DNS_PERSIST)
-        elif site.way is Way.HTTP and not caa[Way.HTTP]:
-            fault = await self._unreachable(order, name)
-            if not fault:
+        usable_types, error = set[ChallengeType](), ""
+        caa = {site.challenge_type: await self._caa_error(site, account_info, site.challenge_type)}
+        if await self._has_persistent_proof(site, account_info):
+            usable_types.add(ChallengeType.DNS_PERSIST)
+            caa[ChallengeType.DNS_PERSIST] = await self._caa_error(site, account_info, ChallengeType.DNS_PERSIST)
+        elif site.challenge_type is ChallengeType.HTTP and not caa[ChallengeType.HTTP]:
+            error = await self._http_error(order, name)
+            if not error:
                 order.record = replace(order.record, unseen=False)
             elif record.unseen or (
                 # An internal CA may be able to reach a private address.
-                fault.startswith(ProofFault.ADDRESS_REFUSED) and not public
+                error.startswith(ProofFailure.ADDRESS_REFUSED) and not public
             ):
-                fault = ""
-        if not fault and (site.way is Way.HTTP or site.shown_at is not None):
-            open_ways.add(site.way)
-        found = admit(
-            Wanted(
-                name, served=True, retired=False, next_at=0.0, renews=record.renews(self._wall())
+                error = ""
+        if not error and (site.challenge_type is ChallengeType.HTTP or site.txt_name is not None):
+            usable_types.add(site.challenge_type)
+        decision = admit(
+            OrderCandidate(
+                name, served=True, retired=False, next_at=0.0, renews=record.renews(self._clock())
             ),
-            self._wall(),
-            on=True,
+            self._clock(),
+            enabled=True,
             others=(),
-            open_ways=open_ways,
-            caa=[way for way, refused in caa.items() if not refused],
-            used=used,
+            usable_types=usable_types,
+            caa=[challenge_type for challenge_type, rejection in caa.items() if not rejection],
+            usage=usage,
         )
-        if isinstance(found, Obstacle):
-            told = {Obstacle.NO_WAY: fault, Obstacle.CAA: caa[site.way]}
-            raise NotOrdered(told.get(found) or found.value)
-        return [found, *(way for way in open_ways if way is not found and not caa[way])]
+        if isinstance(decision, Obstacle):
+            messages = {Obstacle.NO_CHALLENGE: error, Obstacle.CAA: caa[site.challenge_type]}
+            raise PreflightFailed(messages.get(decision) or decision.value)
+        return [decision, *(challenge_type for challenge_type in usable_types if challenge_type is not decision and not caa[challenge_type])]
 
-    async def _persists(self, site: Site, facts: AuthorityFacts) -> bool:
+    async def _has_persistent_proof(self, site: Site, account_info: AccountInfo) -> bool:
         """Return whether every name of a site has a valid dns-persist-01 record."""
-        question = CaaQuestion(facts.signs_as, facts.account, Way.DNS_PERSIST)
+        issuer = CaaIssuer(account_info.caa_identities, account_info.account, ChallengeType.DNS_PERSIST)
         for name in site.names:
-            texts = await self.looks.persistent(name)
+            texts = await self.preflight.persistent_records(name)
             wildcard = is_wildcard(name)
-            if not any(persists(one, question, self._wall(), wildcard=wildcard) for one in texts):
+            if not any(is_persistent_proof(item, issuer, self._clock(), wildcard=wildcard) for item in texts):
                 return False
         return True
 
-    async def _caa(self, site: Site, facts: AuthorityFacts, way: Way) -> str:
+    async def _caa_error(self, site: Site, account_info: AccountInfo, challenge_type: ChallengeType) -> str:
         """Return the reason why the CAA records prevent an order, or "" if they allow it."""
-        if not facts.signs_as:
+        if not account_info.caa_identities:
             return ""
-        question = CaaQuestion(facts.signs_as, facts.account, way)
+        issuer = CaaIssuer(account_info.caa_identities, account_info.account, challenge_type)
         for name in site.names:
-            verdict = await self.looks.caa(name, question)
+            verdict = await self.preflight.caa(name, issuer)
             if verdict is CaaVerdict.UNCLEAR:
                 return (
-                    f"{ProofFault.NO_ANSWER}: the name servers of {name} do not answer CAA queries"
+                    f"{ProofFailure.NO_ANSWER}: the name servers of {name} do not answer CAA queries"
                 )
             if verdict is CaaVerdict.FORBIDDEN:
-                wanted = (
-                    f"{facts.signs_as[0]} with account {facts.account} and challenge {way.value}"
+                issuer_text = (
+                    f"{account_info.caa_identities[0]} with account {account_info.account} and challenge {challenge_type.value}"
                 )
-                return f"{Obstacle.CAA}: the CAA records of {name} do not allow {wanted}"
+                return f"{Obstacle.CAA}: the CAA records of {name} do not allow {issuer_text}"
         return ""
 
-    async def _unreachable(self, order: HeldOrder, name: str) -> str:
+    async def _http_error(self, order: OrderLease, name: str) -> str:
         """Return the reason why an HTTP challenge would fail for a hostname, or "" if none."""
         token = secrets.token_urlsafe(32)
         answer = f"{token}.{secrets.token_urlsafe(32)}"
         await order.write(replace(order.record, answers=((token, answer),)))
-        await self._witnesses.agree(order.revision)
-        if fault := await self.looks.over_http(name, token, answer):
-            return fault
+        await self._propagation.wait_for_revision(order.revision)
+        if error := await self.preflight.check_http(name, token, answer):
+            return error
         # Ask other clusters to check only now that every gateway serves the response.
         await order.write(replace(order.record, looking=True))
         clusters = self._settings().section(DomainsConfig).quorum or 2
-        return await self._witnesses.fault_elsewhere(token, clusters - 1)
+        return await self._propagation.remote_error(token, clusters - 1)
 
     # ---- the order ----
 
     async def _prove(
-        self, order: HeldOrder, proofs: Sequence[ChallengeProof], place: str | None
+        self, order: OrderLease, proofs: Sequence[ChallengeProof], txt_name: str | None
     ) -> None:
         """Publish the challenge responses and wait until they are visible everywhere."""
         if not proofs:
             return
-        if place is None:
+        if txt_name is None:
             answers = tuple((proof.token, proof.answer) for proof in proofs)
             await order.write(replace(order.record, answers=answers, looking=False))
-            await self._witnesses.agree(order.revision)
+            await self._propagation.wait_for_revision(order.revision)
         else:
-            order.shown_at = place
+            order.txt_name = txt_name
             values = [proof.answer for proof in proofs]
-            await self._proofs.put(place, values)
-            await self._proofs.shown(place, values)
+            await self._proofs.put(txt_name, values)
+            await self._proofs.wait_until_visible(txt_name, values)
 
     # ---- after the order ----
 
-    def _issued(
-        self, record: CertificateRecord, authority: str, chain: bytes, key: bytes
+    def _issued_record(
+        self, record: CertificateRecord, ca: str, chain: bytes, key: bytes
     ) -> CertificateRecord:
         """Return the record for a newly issued certificate. Raises CertificateRefused."""
-        now = self._wall()
-        found = read(chain, key, now, record.names)
+        now = self._clock()
+        certificate = load_certificate(chain, key, now, record.names)
         issues = [at for at in record.issues if at > now - 7 * DAY]
         return CertificateRecord(
             record.names,
-            chain=found.chain.decode(),
-            key=self._vault.seal(certificate_key(record.names[0]), key),
-            id=identifier(found.chain),
-            not_before=int(found.not_before),
-            not_after=int(found.not_after),
-            authority=authority,
+            chain=certificate.chain.decode(),
+            key=self._encryptor.seal(certificate_key(record.names[0]), key),
+            id=identifier(certificate.chain),
+            not_before=int(certificate.not_before),
+            not_after=int(certificate.not_after),
+            authority=ca,
             lately=record.lately,
-            issues=(*issues, int(now))[-MOST_ISSUES:],
+            issues=(*issues, int(now))[-MAX_ISSUE_HISTORY:],
             unseen=record.unseen,
             tenant=record.tenant,
         )

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import Locked, Vault
+from smartgw.base.vault import DecryptionError, Encryptor
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import ACCOUNT, decode, encode, root_key
@@ -19,60 +19,60 @@ from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.domains.names import SPECIAL_USE
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import Account, ExternalAccount, OrderFailed, new_account_key
-from smartgw_certs.local import LocalAuthority, new_authority, read_authority
+from smartgw_certs.local import LocalCa, new_local_ca, load_local_ca
 
 LOCAL: Final = "local"
-KNOWN: Final = {"letsencrypt": "https://acme-v02.api.letsencrypt.org/directory"}
-_UNSIGNED: Final = SPECIAL_USE | {"test", "example"}
+PUBLIC_CAS: Final = {"letsencrypt": "https://acme-v02.api.letsencrypt.org/directory"}
+_PRIVATE_TLDS: Final = SPECIAL_USE | {"test", "example"}
 """Top-level domains that public CAs do not issue certificates for (RFC 6761)."""
 
 
-_AGAIN: Final = 20.0
-_CONTACT_RETRY: Final = 3_600.0
-_SOON: Final = 0.05
+_REGISTER_RETRY_SECONDS: Final = 20.0
+_CONTACT_RETRY_SECONDS: Final = 3_600.0
+_POLL_SECONDS: Final = 0.05
 
 _log = logging.getLogger(__name__)
 
 
-class Authorities:
+class CaAccounts:
     """The configured CAs and this gateway's accounts with them."""
 
     def __init__(
         self,
         settings: Callable[[], Settings],
         bucket: RecordBucket,
-        vault: Vault,
-        wall: Callable[[], float],
+        encryptor: Encryptor,
+        clock: Callable[[], float],
     ) -> None:
         self._settings = settings
         self._bucket = bucket
-        self._vault = vault
-        self._wall = wall
-        self._making = asyncio.Lock()
+        self._encryptor = encryptor
+        self._clock = clock
+        self._create_lock = asyncio.Lock()
         self._accounts: dict[str, Account] = {}
         self._account_key = b""
 
-    def names(self, name: str) -> tuple[str, ...]:
+    def candidates(self, name: str) -> tuple[str, ...]:
         """Return the CAs that may issue for a hostname, in order of preference."""
-        named, top = self._settings().section(AcmeConfig).directories, name.rpartition(".")[2]
-        public = all(authority in KNOWN or authority == LOCAL for authority in named)
+        configured, tld = self._settings().section(AcmeConfig).directories, name.rpartition(".")[2]
+        public = all(ca in PUBLIC_CAS or ca == LOCAL for ca in configured)
         # An internal ACME CA may issue for any name except localhost.
-        return (LOCAL,) if top == "localhost" or (public and top in _UNSIGNED) else named
+        return (LOCAL,) if tld == "localhost" or (public and tld in _PRIVATE_TLDS) else configured
 
-    async def account(self, authority: str) -> Account:
+    async def account(self, ca: str) -> Account:
         """Return the account with a CA. Raises StateUnavailable or Locked."""
         key = await self._secret(ACCOUNT, lambda: (new_account_key(), {}))
         if key[0] != self._account_key:
             # Restoring a backup can bring back an earlier account key.
             self._account_key = key[0]
             self._accounts.clear()
-        account = self._accounts.get(authority)
+        account = self._accounts.get(ca)
         if account is None or account.contact != self._settings().section(AcmeConfig).email:
-            url = KNOWN.get(authority, authority)
+            url = PUBLIC_CAS.get(ca, ca)
             acme = self._settings().section(AcmeConfig)
-            named = (one for one in acme.external_accounts if one.directory == authority)
+            configured = (binding for binding in acme.external_accounts if binding.directory == ca)
             external = next(
-                (ExternalAccount(one.key_id, one.key_file.read_text().strip()) for one in named),
+                (ExternalAccount(binding.key_id, binding.key_file.read_text().strip()) for binding in configured),
                 None,
             )
             account = Account(
@@ -82,7 +82,7 @@ class Authorities:
                 external=external,
                 contact=acme.email,
             )
-            self._accounts[authority] = account
+            self._accounts[ca] = account
         return account
 
     async def register(self) -> None:
@@ -90,89 +90,89 @@ class Authorities:
 
         This happens ahead of the first order, because CAA records may need the account URL.
         """
-        authorities = self._settings().section(AcmeConfig).directories
-        await asyncio.gather(*(self._register(name) for name in authorities if name != LOCAL))
+        cas = self._settings().section(AcmeConfig).directories
+        await asyncio.gather(*(self._register(name) for name in cas if name != LOCAL))
 
-    async def _register(self, authority: str) -> None:
+    async def _register(self, ca: str) -> None:
         while True:
             try:
-                account = await self.account(authority)
-                await in_thread(account.ask)
+                account = await self.account(ca)
+                await in_thread(account.ensure_registered)
                 break
-            except (OrderFailed, StateUnavailable, Locked) as error:
+            except (OrderFailed, StateUnavailable, DecryptionError) as error:
                 _log.info(
-                    "certificates: cannot register an account with %s yet: %s", authority, error
+                    "certificates: cannot register an account with %s yet: %s", ca, error
                 )
-                await asyncio.sleep(_AGAIN)
+                await asyncio.sleep(_REGISTER_RETRY_SECONDS)
         while account.contact is not None:
             try:
                 if await in_thread(account.update_contact):
-                    _log.info("certificates: sent acme.email to %s", authority)
+                    _log.info("certificates: sent acme.email to %s", ca)
                 return
             except OrderFailed as error:
-                _log.warning("certificates: cannot set acme.email at %s: %s", authority, error)
-                await asyncio.sleep(_CONTACT_RETRY)
+                _log.warning("certificates: cannot set acme.email at %s: %s", ca, error)
+                await asyncio.sleep(_CONTACT_RETRY_SECONDS)
 
-    async def own(self, name: str) -> LocalAuthority:
+    async def private_ca(self, name: str) -> LocalCa:
         """Return the private CA for a hostname. Raises StateUnavailable or Locked."""
         domain = self._domain_of(name)
 
-        def make() -> tuple[bytes, dict[str, str]]:
-            made = new_authority(f"Smart Gateway for {domain}", domain, self._wall())
-            return made.key, {"root": made.root.decode()}
+        def create() -> tuple[bytes, dict[str, str]]:
+            local_ca = new_local_ca(f"Smart Gateway for {domain}", domain, self._clock())
+            return local_ca.key, {"root": local_ca.root.decode()}
 
-        return _checked(domain, *await self._secret(root_key(domain), make))
+        return _load_checked_ca(domain, *await self._secret(root_key(domain), create))
 
     def urls(self) -> dict[str, str]:
         """Return the account URL for each CA that has been used since startup."""
-        known = ((name, account.facts) for name, account in self._accounts.items())
-        return {name: facts.account for name, facts in known if facts is not None}
+        accounts = ((name, account.info) for name, account in self._accounts.items())
+        return {name: info.account for name, info in accounts if info is not None}
 
     def roots(self, name: str | None) -> dict[str, str]:
         """Return the private root certificates in PEM format, keyed by domain.
 
         The result contains the root for `name`, or the base domains' roots if `name` is None.
         """
-        found = {}
+        roots = {}
         for domain in self._settings().base_domains if name is None else [self._domain_of(name)]:
             entry = self._bucket.records.get(root_key(domain))
             if entry is not None and entry.value is not None:
-                with contextlib.suppress(Locked):
-                    own = _checked(domain, *self._open(root_key(domain), entry.value))
-                    found[domain] = own.root.decode()
-        return found
+                with contextlib.suppress(DecryptionError):
+                    local_ca = _load_checked_ca(domain, *self._decrypt(root_key(domain), entry.value))
+                    roots[domain] = local_ca.root.decode()
+        return roots
 
     def _domain_of(self, name: str) -> str:
         bases = self._settings().base_domains
         return next((base for base in bases if f".{name}".endswith(f".{base}")), name)
 
     async def _secret(
-        self, record: str, make: Callable[[], tuple[bytes, dict[str, str]]]
+        self, record: str, create: Callable[[], tuple[bytes, dict[str, str]]]
     ) -> tuple[bytes, dict[str, str]]:
         """Return a record's secret and its other fields, creating the record if necessary."""
-        async with self._making:
+        async with self._create_lock:
             if self._bucket.records.get(record) is None:
-                secret, members = make()
-                sealed = self._vault.seal(record, secret)
+                secret, fields = create()
+                sealed = self._encryptor.seal(record, secret)
                 with contextlib.suppress(Conflict):  # another gateway won the race
-                    await self._bucket.write(record, encode({**members, "key": sealed}), 0)
-                    return secret, members
+                    await self._bucket.write(record, encode({**fields, "key": sealed}), 0)
+                    return secret, fields
             while (entry := self._bucket.records.get(record)) is None:  # noqa: ASYNC110 - written by another gateway
-                await asyncio.sleep(_SOON)
-        return self._open(record, entry.value or b"{}")
+                await asyncio.sleep(_POLL_SECONDS)
+        return self._decrypt(record, entry.value or b"{}")
 
-    def _open(self, record: str, value: bytes) -> tuple[bytes, dict[str, str]]:
-        """Decode a record and decrypt its secret. Raises Locked."""
+    def _decrypt(self, record: str, value: bytes) -> tuple[bytes, dict[str, str]]:
+        """Decode a record and decrypt its secret. Raises DecryptionError."""
         try:
-            members = decode(value)
+            fields = decode(value)
         except ValueError as error:
-            raise Locked(f"the record was altered: {error}") from None
-        return self._vault.open(record, str(members.pop("key", ""))), members
+            raise DecryptionError(f"the record was altered: {error}") from None
+        return self._encryptor.open(record, str(fields.pop("key", ""))), fields
 
 
-def _checked(domain: str, key: bytes, members: dict[str, str]) -> LocalAuthority:
-    """Return the private CA. Raises Locked if its root does not match its key."""
+def _load_checked_ca(domain: str, key: bytes, fields: dict[str, str]) -> LocalCa:
+    """Return the private CA. Raises DecryptionError if its root does not match its key."""
     try:
-        return read_authority(str(members.get("root")).encode(), key)
+        return load_local_ca(str(fields.get("root")).encode(), key)
     except ValueError as error:
-        raise Locked(f"the private CA for {domain} was altered: {error}") from None
+        raise DecryptionError(f"the private CA for {domain} was altered: {error}") from None

@@ -7,12 +7,12 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
-from smartgw.features.certificates.acme.order_lease import NotOrdered
+from smartgw.features.certificates.acme.order_lease import PreflightFailed
 from smartgw.features.dns.service import Nameserver
-from smartgw.features.domains.proofs import ProofFault
-from smartgw.features.domains.public_suffixes import registered
+from smartgw.features.domains.proofs import ProofFailure
+from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_dns.authority import Authority
+from smartgw_dns.authority import NameServerClient
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.update import UpdatedZone, UpdateRefused, put_txt
 from smartgw_dns.zones.edits import Change, edit
@@ -21,15 +21,15 @@ from smartgw_dns.zones.zone import RRset
 
 LABEL: Final = "_acme-challenge"
 TXT: Final = 16
-SPREAD: Final = 2.0
+PROPAGATION_SECONDS: Final = 2.0
 """Seconds within which a zone change reaches every gateway (7.5)."""
 _TTL: Final = 30
-_LOOKS: Final = 60
+_MAX_POLLS: Final = 60
 _ATTEMPTS: Final = 10
 _MAX_ALIASES: Final = 8
 
 
-class DnsProofs:
+class DnsChallengePublisher:
     """Publishes DNS challenge records and waits for them to propagate.
 
     Args:
@@ -41,25 +41,25 @@ class DnsProofs:
     def __init__(
         self,
         nameserver: Callable[[], Nameserver],
-        authority: Authority,
-        updated: Callable[[], Sequence[UpdatedZone]] = tuple,
+        resolver: NameServerClient,
+        external_zones: Callable[[], Sequence[UpdatedZone]] = tuple,
     ) -> None:
         self._nameserver = nameserver
-        self._updated = updated
-        self._authority = authority
+        self._external_zones = external_zones
+        self._resolver = resolver
 
-    async def place(self, domain: str) -> str | None:
+    async def record_name(self, domain: str) -> str | None:
         """Return the name of a domain's challenge record, or None if it is not in a
         writable zone.
         """
         name = f"{LABEL}.{domain}"
         for _ in range(_MAX_ALIASES):
-            target = (await self._authority.resolve(name, "CNAME")).target
+            target = (await self._resolver.resolve(name, "CNAME")).target
             if target is None:
                 break
             name = target
-        ours = self._origin(name) is not None or self._others_zone(name) is not None
-        return name if ours else None
+        is_managed = self._origin(name) is not None or self._external_zone(name) is not None
+        return name if is_managed else None
 
     async def put(self, name: str, values: Sequence[str]) -> None:
         """Replace the TXT values of a name. An empty list removes the record.
@@ -68,55 +68,55 @@ class DnsProofs:
             StateUnavailable: The change may not have been stored.
             PreflightFailed: An external name server rejected the update.
         """
-        if (zone := self._others_zone(name)) is not None:
+        if (zone := self._external_zone(name)) is not None:
             try:
                 await put_txt(zone, name, values, _TTL)
-            except UpdateRefused as refused:
-                raise NotOrdered(f"dns_update: {refused}") from None
+            except UpdateRefused as error:
+                raise PreflightFailed(f"dns_update: {error}") from None
             return
         owner = _wire(name)
         rdatas = tuple(bytes([len(value)]) + value.encode() for value in sorted(values))
         change = Change(owner, TXT, RRset(TXT, _TTL, rdatas) if rdatas else None)
         for _ in range(_ATTEMPTS):
-            served, origin = self._nameserver(), self._origin(name)
-            before = None if origin is None else served.zones.version(origin)
-            if origin is None or before is None or served.store is None:
+            nameserver, origin = self._nameserver(), self._origin(name)
+            before = None if origin is None else nameserver.zones.version(origin)
+            if origin is None or before is None or nameserver.store is None:
                 raise StateUnavailable(f"no hosted zone contains {name}")
             after = edit(before.zone, [change])
             try:
-                await served.store.put(before, after, {owner.lower(), origin})
+                await nameserver.store.put(before, after, {owner.lower(), origin})
             except Conflict:
-                await served.store.durable.look()
+                await nameserver.store.state_store.sync()
             else:
                 return
         raise StateUnavailable(
             f"cannot update the zone of {name} because of repeated concurrent changes"
         )
 
-    async def shown(self, name: str, values: Collection[str]) -> None:
+    async def wait_until_visible(self, name: str, values: Collection[str]) -> None:
         """Wait until all name servers return these values. Raises PreflightFailed on timeout."""
-        ours = self._others_zone(name) is None
-        if ours:
-            await asyncio.sleep(SPREAD)
-        wanted = {value.encode() for value in values}
-        for _ in range(_LOOKS):
+        is_managed = self._external_zone(name) is None
+        if is_managed:
+            await asyncio.sleep(PROPAGATION_SECONDS)
+        expected = {value.encode() for value in values}
+        for _ in range(_MAX_POLLS):
             servers: Mapping[str, DnsAnswer] = {}
-            if not ours:
-                servers = (await self._authority.ask(name, "TXT", registered(name))).servers
+            if not is_managed:
+                servers = (await self._resolver.query(name, "TXT", registered_domain(name))).servers
             elif (origin := self._origin(name)) is not None:
-                servers = await self._nameserver().ask_secondaries(origin, name, "TXT")
-            late = [server for server, said in servers.items() if not wanted <= {*said.texts}]
-            if (servers or ours) and not late:
+                servers = await self._nameserver().query_secondaries(origin, name, "TXT")
+            lagging = [server for server, response in servers.items() if not expected <= {*response.texts}]
+            if (servers or is_managed) and not lagging:
                 return
-            await asyncio.sleep(SPREAD)
-        raise NotOrdered(f"{ProofFault.NOT_EVERYWHERE}: {', '.join(late) or 'no name server'}")
+            await asyncio.sleep(PROPAGATION_SECONDS)
+        raise PreflightFailed(f"{ProofFailure.NOT_PROPAGATED}: {', '.join(lagging) or 'no name server'}")
 
-    def _others_zone(self, name: str) -> UpdatedZone | None:
+    def _external_zone(self, name: str) -> UpdatedZone | None:
         """Return the external zone that contains a name, unless a hosted zone contains it."""
         if self._origin(name) is not None:
             return None
-        found = (zone for zone in self._updated() if zone.has(name))
-        return max(found, key=lambda zone: len(zone.zone), default=None)
+        matches = (zone for zone in self._external_zones() if zone.contains(name))
+        return max(matches, key=lambda zone: len(zone.zone), default=None)
 
     def _origin(self, name: str) -> bytes | None:
         zone = self._nameserver().zones.catalog.find(_wire(name).lower(), TXT)

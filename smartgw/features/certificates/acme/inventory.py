@@ -10,8 +10,8 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.sites import Site, TenantSites
-from smartgw.state.desired import Desired
-from smartgw_certs.admission import LOST_AFTER, Obstacle
+from smartgw.state.desired import ConfigState
+from smartgw_certs.admission import LEASE_TTL_SECONDS, Obstacle
 
 PLATFORM: Final = ""
 """The pseudo-tenant for the gateway's own hostnames and for apps without a tenant."""
@@ -29,7 +29,7 @@ class StoredCertificate:
     @property
     def held_until(self) -> float:
         """The Unix time at which the lease of its order expires, or 0 without an order."""
-        return self.written + LOST_AFTER if self.record.holder else 0.0
+        return self.written + LEASE_TTL_SECONDS if self.record.holder else 0.0
 
 
 class CertificateInventory:
@@ -45,9 +45,9 @@ class CertificateInventory:
         newer: The keys of records from a later gateway version, which must not be overwritten.
     """
 
-    def __init__(self, bucket: RecordBucket, desired: Callable[[], Desired]) -> None:
+    def __init__(self, bucket: RecordBucket, state: Callable[[], ConfigState]) -> None:
         self.bucket = bucket
-        self.desired = desired
+        self.state = state
         self.own: dict[str, Site] = {}
         self.tenants = TenantSites()
         self.planned: dict[str, float] = {}
@@ -60,8 +60,8 @@ class CertificateInventory:
 
     def tenant(self, site: Site | None) -> str:
         """Return the tenant that an order is charged to, or `PLATFORM`."""
-        app = None if site is None or site.app_id is None else get_app(self.desired(), site.app_id)
-        return PLATFORM if app is None or app.belongs_to == DEFAULT_TENANT else app.belongs_to
+        app = None if site is None or site.app_id is None else get_app(self.state(), site.app_id)
+        return PLATFORM if app is None or app.effective_tenant == DEFAULT_TENANT else app.effective_tenant
 
     def read(self, key: str) -> StoredCertificate | None:
         """Return the record with this key, or None. Raises ValueError if it is invalid."""

@@ -11,46 +11,46 @@ from typing import Final, TypeVar
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_certs.admission import EVERY, LOST_AFTER
+from smartgw_certs.admission import LEASE_RENEW_SECONDS, LEASE_TTL_SECONDS
 
 T = TypeVar("T")
 
-PATIENCE: Final = LOST_AFTER / 2
+WRITE_RETRY_SECONDS: Final = LEASE_TTL_SECONDS / 2
 """Seconds to retry a write. The lease lasts 60 s and was last renewed up to 20 s ago."""
-_AGAIN: Final = 0.5
+_RETRY_DELAY: Final = 0.5
 
 
 def in_thread(work: Callable[[], T]) -> "asyncio.Future[T]":
     """Run `work` in a daemon thread, so that it does not block process exit."""
     loop = asyncio.get_running_loop()
-    done: asyncio.Future[T] = loop.create_future()
+    future: asyncio.Future[T] = loop.create_future()
 
-    def tell(result: T | None, error: BaseException | None) -> None:
-        if done.done():
+    def resolve(result: T | None, error: BaseException | None) -> None:
+        if future.done():
             return
         if error is None:
-            done.set_result(result)  # type: ignore[arg-type]
+            future.set_result(result)  # type: ignore[arg-type]
         else:
-            done.set_exception(error)
+            future.set_exception(error)
 
     def run() -> None:
-        result, fault = None, None
+        result, exception = None, None
         try:
             result = work()
         except BaseException as error:
-            fault = error
+            exception = error
         if not loop.is_closed():
-            loop.call_soon_threadsafe(tell, result, fault)
+            loop.call_soon_threadsafe(resolve, result, exception)
 
     threading.Thread(target=run, name="acme", daemon=True).start()
-    return done
+    return future
 
 
-class NotOrdered(Exception):
+class PreflightFailed(Exception):
     """The order would fail, according to the gateway's preflight checks."""
 
 
-class HeldOrder:
+class OrderLease:
     """This gateway's lease on a certificate order.
 
     Writes raise Conflict if another gateway has taken over, and StateUnavailable if NATS is down.
@@ -62,10 +62,10 @@ class HeldOrder:
 
     def __init__(self, bucket: RecordBucket, record: CertificateRecord, revision: int) -> None:
         self.record = record
-        self.shown_at: str | None = None
+        self.txt_name: str | None = None
         self.revision = revision
         self._bucket = bucket
-        self._one = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def write(self, record: CertificateRecord | None = None) -> None:
         """Store the order's next step, or rewrite the current record to renew the lease.
@@ -73,7 +73,7 @@ class HeldOrder:
         The write is retried while NATS is unavailable, because an abandoned lease would block the
         order for a minute.
         """
-        until = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WRITE_RETRY_SECONDS
         while True:
             try:
                 # Shield the write: after a cancellation, the next write needs its revision.
@@ -81,29 +81,29 @@ class HeldOrder:
                 writing.add_done_callback(lambda done: done.cancelled() or done.exception())
                 return await asyncio.shield(writing)
             except StateUnavailable:
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise
-            await asyncio.sleep(_AGAIN)
+            await asyncio.sleep(_RETRY_DELAY)
 
     async def _write(self, record: CertificateRecord | None) -> None:
-        async with self._one:
+        async with self._lock:
             record = record or self.record
             key, value = certificate_key(record.names[0]), record.encode()
-            there = self._bucket.records.get(key)
-            if there is not None and there.revision > self.revision and there.value == value:
-                self.revision = there.revision  # the write succeeded, but its ack was lost
+            stored = self._bucket.records.get(key)
+            if stored is not None and stored.revision > self.revision and stored.value == value:
+                self.revision = stored.revision  # the write succeeded, but its ack was lost
             else:
                 self.revision = await self._bucket.write(key, value, self.revision)
             self.record = record
 
-    async def keep(self, every: float = EVERY) -> None:
+    async def keep_alive(self, interval: float = LEASE_RENEW_SECONDS) -> None:
         """Renew the lease every `interval` seconds until canceled."""
         while True:
-            await asyncio.sleep(every)
+            await asyncio.sleep(interval)
             await self.write()
 
     async def release(self) -> None:
         """Release an unfinished order, so that another gateway can take it over immediately."""
         with contextlib.suppress(Conflict, StateUnavailable):
-            free = replace(self.record, holder="", answers=(), looking=False)
-            await asyncio.shield(self._write(free))
+            released = replace(self.record, holder="", answers=(), looking=False)
+            await asyncio.shield(self._write(released))

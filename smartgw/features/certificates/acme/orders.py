@@ -12,27 +12,27 @@ from typing import Final
 
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import Vault
+from smartgw.base.vault import Encryptor
 from smartgw.features.certificates.acme.attempt import Orderer
-from smartgw.features.certificates.acme.authorities import KNOWN, LOCAL
-from smartgw.features.certificates.acme.dns_challenge import SPREAD, DnsProofs
+from smartgw.features.certificates.acme.authorities import PUBLIC_CAS, LOCAL
+from smartgw.features.certificates.acme.dns_challenge import PROPAGATION_SECONDS, DnsChallengePublisher
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
-from smartgw.features.certificates.acme.order_lease import HeldOrder
-from smartgw.features.certificates.data.cache import SleepingCertificates
+from smartgw.features.certificates.acme.order_lease import OrderLease
+from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site, is_retired
-from smartgw.features.domains.names import proven_at
-from smartgw.features.domains.public_suffixes import registered
+from smartgw.features.domains.names import proof_domain
+from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict
-from smartgw_certs.admission import Obstacle, Used, Wanted, Way, unwanted
-from smartgw_certs.checks import read
+from smartgw_certs.admission import Obstacle, RateLimitUsage, OrderCandidate, ChallengeType, skip_reason
+from smartgw_certs.checks import load_certificate
 from smartgw_certs.choice import Certificate
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import DAY, HOUR, turn
+from smartgw_certs.schedule import DAY, HOUR, ca_index
 
-_DOMAIN_TERM: Final = 7 * DAY
-_ORDER_TERM: Final = 3 * HOUR
+_DOMAIN_WINDOW_SECONDS: Final = 7 * DAY
+_ORDER_WINDOW_SECONDS: Final = 3 * HOUR
 
 
 class RecentOrders:
@@ -41,33 +41,33 @@ class RecentOrders:
     def __init__(self) -> None:
         self._times: dict[str, tuple[Sequence[int], Sequence[int], str]] = {}
 
-    def note(self, record: CertificateRecord, now: float) -> None:
+    def track(self, record: CertificateRecord, now: float) -> None:
         """Track a certificate's recent issuances and failures."""
-        if max((*record.issues, *record.lately), default=0) > now - _DOMAIN_TERM:
+        if max((*record.issues, *record.lately), default=0) > now - _DOMAIN_WINDOW_SECONDS:
             self._times[record.names[0]] = record.issues, record.lately, record.tenant
 
-    def used(self, name: str, now: float, tenant: str = "") -> Used:
+    def usage(self, name: str, now: float, tenant: str = "") -> RateLimitUsage:
         """Return the rate limit usage for a name. An empty `tenant` means the platform.
 
         The first call loads the public suffix list.
         """
-        domain = registered(proven_at(name))
-        orders = of_domain = of_name = of_tenant = 0
+        domain = registered_domain(proof_domain(name))
+        orders = per_domain = per_name = per_tenant = 0
         for other, (issued, failed, ordered_for) in [*self._times.items()]:
             times = (*issued, *failed)
-            if max(times) < now - _DOMAIN_TERM:
+            if max(times) < now - _DOMAIN_WINDOW_SECONDS:
                 del self._times[other]
                 continue
-            recent = sum(at > now - _ORDER_TERM for at in times)
+            recent = sum(at > now - _ORDER_WINDOW_SECONDS for at in times)
             orders += recent
             if tenant and ordered_for == tenant:
-                of_tenant += recent
-            issues = sum(at > now - _DOMAIN_TERM for at in issued)
-            if f".{proven_at(other)}".endswith(f".{domain}"):
-                of_domain += issues
+                per_tenant += recent
+            issues = sum(at > now - _DOMAIN_WINDOW_SECONDS for at in issued)
+            if f".{proof_domain(other)}".endswith(f".{domain}"):
+                per_domain += issues
             if other == name:
-                of_name = issues
-        return Used(orders, of_domain, of_name, of_tenant)
+                per_name = issues
+        return RateLimitUsage(orders, per_domain, per_name, per_tenant)
 
 
 RECHECK_SECONDS: Final = 60.0
@@ -105,18 +105,18 @@ class OrderRunner:
         settings: Callable[[], Settings],
         inventory: CertificateInventory,
         *,
-        vault: Vault,
-        proofs: DnsProofs,
+        encryptor: Encryptor,
+        proofs: DnsChallengePublisher,
         orderer: Orderer,
-        cache: SleepingCertificates,
+        cache: CertificateCache,
         uploaded: Callable[[], Sequence[Certificate]],
     ) -> None:
-        self.authorities = orderer.authorities
+        self.authorities = orderer.accounts
         self.recent = RecentOrders()
         self.zone_changes = 0
         self._settings = settings
         self._inventory = inventory
-        self._vault = vault
+        self._encryptor = encryptor
         self._proofs = proofs
         self._orderer = orderer
         self._cache = cache
@@ -124,7 +124,7 @@ class OrderRunner:
         self._pauses: dict[str, Pause] = {}
         self._unavailable: dict[tuple[str, str], float] = {}
 
-    def pause_of(self, tenant: str) -> Pause:
+    def last_pause(self, tenant: str) -> Pause:
         """Return the last pause of a tenant's orders. A pause of `PLATFORM` stops all orders."""
         return self._pauses.get(tenant) or Pause()
 
@@ -139,40 +139,40 @@ class OrderRunner:
         name = site.names[0]
         now = time.time()
         tenant = inventory.tenant(site)
-        if (paused := self.pause_of(tenant).until - now) > 0:
+        if (paused := self.last_pause(tenant).until - now) > 0:
             return min(paused, RECHECK_SECONDS)
         stored = inventory.get(name)
         # Read the revision together with the record. A later read could return the revision of
         # another gateway's order, which we would then overwrite.
         revision = inventory.bucket.revision(certificate_key(name))
-        wanted = Wanted(
+        candidate = OrderCandidate(
             name,
             served=True,
-            retired=is_retired(site, inventory.desired()),
+            retired=is_retired(site, inventory.state()),
             next_at=stored.record.next_at(int(now)),
             written=stored.written if stored.record.holder else None,
         )
         others = [*self._uploaded(), *self._wildcards(name)]
         enabled = site.app_id is None or self._settings().section(AcmeConfig).custom_domains
-        if (obstacle := unwanted(wanted, now, on=enabled, others=others)) is not None:
+        if (obstacle := skip_reason(candidate, now, enabled=enabled, others=others)) is not None:
             inventory.obstacles[name] = obstacle
             temporary = obstacle in (Obstacle.NOT_YET, Obstacle.BUSY)
             return RECHECK_SECONDS if temporary else COVERED_SECONDS
-        authorities = self.authorities.names(name)
-        first = turn(stored.record.failures, len(authorities))
-        candidates = (*authorities[first:], *authorities[:first])
-        authority = self._available(candidates, tenant) or candidates[0]
-        if site.way is Way.DNS and site.shown_at is None and authority != LOCAL:
+        cas = self.authorities.candidates(name)
+        first = ca_index(stored.record.failures, len(cas))
+        candidates = (*cas[first:], *cas[:first])
+        ca = self._available(candidates, tenant) or candidates[0]
+        if site.challenge_type is ChallengeType.DNS and site.txt_name is None and ca != LOCAL:
             changes = self.zone_changes
-            site = replace(site, shown_at=await self._proofs.place(name.removeprefix(WILDCARD)))
-            if site.shown_at is None and not await self._orderer.looks.persistent(name):
-                inventory.obstacles[name] = Obstacle.NO_WAY
-                return RECHECK_SECONDS if changes == self.zone_changes else SPREAD
+            site = replace(site, txt_name=await self._proofs.record_name(name.removeprefix(WILDCARD)))
+            if site.txt_name is None and not await self._orderer.preflight.persistent_records(name):
+                inventory.obstacles[name] = Obstacle.NO_CHALLENGE
+                return RECHECK_SECONDS if changes == self.zone_changes else PROPAGATION_SECONDS
         inventory.obstacles.pop(name, None)
-        used = Used()
-        if authority in KNOWN:
+        usage = RateLimitUsage()
+        if ca in PUBLIC_CAS:
             # In a thread, because the first call loads the public suffix list.
-            used = await asyncio.to_thread(self.recent.used, name, now, tenant)
+            usage = await asyncio.to_thread(self.recent.usage, name, now, tenant)
         started = replace(
             stored.record,
             names=site.names,
@@ -181,17 +181,17 @@ class OrderRunner:
             looking=False,
             tenant=tenant,
         )
-        order = HeldOrder(inventory.bucket, started, revision)
+        order = OrderLease(inventory.bucket, started, revision)
         try:
             await order.write(started)
-            consequence = await self._orderer.order(order, site, authority, used)
+            decision = await self._orderer.order(order, site, ca, usage)
         except asyncio.CancelledError:
             await order.release()
             raise
         if not order.record.reason:
             self._resume(tenant)
-        elif consequence is not None and not consequence.failed:
-            self._unavailable[tenant, authority] = time.time() + SKIP_SECONDS
+        elif decision is not None and not decision.failed:
+            self._unavailable[tenant, ca] = time.time() + SKIP_SECONDS
             if self._available(candidates, tenant) is None:
                 self._pause(tenant, candidates, order.record.reason)
         return 0.0
@@ -239,11 +239,11 @@ class OrderRunner:
         site = self._inventory.site(name)
         stored = self._inventory.get(name)
         names = (name,) if site is None else site.names
-        certificate = read(chain, key, time.time(), names, reject_unrelated=True)
+        certificate = load_certificate(chain, key, time.time(), names, reject_unrelated=True)
         record = CertificateRecord(
             names,
             chain=certificate.chain.decode(),
-            key=self._vault.seal(certificate_key(name), key),
+            key=self._encryptor.seal(certificate_key(name), key),
             id=identifier(certificate.chain),
             not_before=int(certificate.not_before),
             not_after=int(certificate.not_after),
@@ -253,23 +253,23 @@ class OrderRunner:
         await self._inventory.write(name, record)
         return stored.record if stored.exists else None, record
 
-    def _available(self, authorities: Sequence[str], tenant: str) -> str | None:
+    def _available(self, cas: Sequence[str], tenant: str) -> str | None:
         """Return the first CA that has not recently been unavailable for a tenant, or None."""
         now = time.time()
         self._unavailable = {key: until for key, until in self._unavailable.items() if until > now}
-        return next((ca for ca in authorities if (tenant, ca) not in self._unavailable), None)
+        return next((ca for ca in cas if (tenant, ca) not in self._unavailable), None)
 
-    def _pause(self, tenant: str, authorities: Sequence[str], reason: str) -> None:
+    def _pause(self, tenant: str, cas: Sequence[str], reason: str) -> None:
         """Delay orders, because every CA is down or needs an operator to act.
 
         A tenant's domain may have provoked the error, so it pauses only that tenant's orders. An
         error in one of the platform's orders pauses all of them.
         """
         # After the pause, every CA gets another try.
-        for authority in authorities:
-            self._unavailable.pop((tenant, authority), None)
+        for ca in cas:
+            self._unavailable.pop((tenant, ca), None)
         now = time.time()
-        last = self.pause_of(tenant)
+        last = self.last_pause(tenant)
         if now >= last.until:
             seconds = min(MAX_PAUSE_SECONDS, 60 * 2**last.count)
             self._pauses[tenant] = Pause(now + seconds, last.count + 1, reason)
@@ -283,4 +283,4 @@ class OrderRunner:
         parent = name.partition(".")[2]
         for other in (parent, f"{WILDCARD}{parent}"):
             if other != name:
-                yield from self._cache.of(other)
+                yield from self._cache.by_name(other)

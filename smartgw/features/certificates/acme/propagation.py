@@ -16,27 +16,27 @@ from typing import Final
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import decode, encode
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 GATEWAYS: Final = "gateways"
-PATIENCE: Final = 10.0
+REPORT_TIMEOUT: Final = 10.0
 """Seconds to wait for a gateway. Later orders skip a gateway that did not respond."""
-PRESENT: Final = 6 * 3_600.0
+HEARTBEAT_SECONDS: Final = 6 * 3_600.0
 """Seconds between an idle gateway's reports. After two missed reports it is considered gone."""
-MOST_LOOKS: Final = 100
+MAX_REMOTE_CHECKS: Final = 100
 """The maximum number of concurrent checks, and of stored check results."""
-_FORGOTTEN: Final = 7 * 86_400.0
+_REPORT_RETENTION_SECONDS: Final = 7 * 86_400.0
 """Seconds after its last write until a gateway's report is deleted."""
-_STEP: Final = 0.02
+_POLL_SECONDS: Final = 0.02
 
 _log = logging.getLogger(__name__)
 
-Look = Callable[[str, str, str], Awaitable[str]]
+ChallengeCheck = Callable[[str, str, str], Awaitable[str]]
 """Fetches a challenge, given a hostname, token and expected body. Returns an error or ""."""
 
 
 @dataclass(frozen=True, slots=True)
-class Witness:
+class GatewayReport:
     """The status that one gateway publishes in the bucket.
 
     Attributes:
@@ -52,7 +52,7 @@ class Witness:
     seals: str = ""
 
 
-class Witnesses:
+class PropagationTracker:
     """Publishes this gateway's report and tracks the reports of the other gateways.
 
     `sync_barrier` returns a function that says whether all processes of this gateway have applied
@@ -62,20 +62,20 @@ class Witnesses:
     def __init__(
         self,
         bucket: RecordBucket,
-        own: Witness,
-        shown: Callable[[], Callable[[], bool]],
-        look: Look,
+        report: GatewayReport,
+        sync_barrier: Callable[[], Callable[[], bool]],
+        check: ChallengeCheck,
     ) -> None:
         self._bucket = bucket
-        self._shown = shown
-        self._look = look
-        self._own = own
-        self._key = _key(own.gateway)
-        self._others: dict[str, tuple[float, Witness]] = {}
-        self._silent: set[str] = set()
-        self._looks: set[asyncio.Task[None]] = set()
+        self._sync_barrier = sync_barrier
+        self._check = check
+        self._report = report
+        self._key = _key(report.gateway)
+        self._others: dict[str, tuple[float, GatewayReport]] = {}
+        self._unresponsive: set[str] = set()
+        self._checks: set[asyncio.Task[None]] = set()
         self._wake = asyncio.Event()
-        self._heard = asyncio.Event()
+        self._report_received = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -84,135 +84,135 @@ class Witnesses:
 
     async def stop(self) -> None:
         """Stop publishing and cancel running checks."""
-        await end(*self._looks, self._task)
+        await cancel_and_wait(*self._checks, self._task)
 
     def changed(self, key: str) -> None:
         """Process a changed gateway report."""
         entry = self._bucket.records.get(key)
         self._others.pop(key, None)
-        self._silent.discard(key)
+        self._unresponsive.discard(key)
         if key == self._key and entry is None:
             # The bucket was restored. Without this record, no gateway would wait for this one.
-            self.confirm(self._bucket.known[1])
+            self.confirm(self._bucket.position[1])
         if key != self._key and entry is not None and entry.value is not None:
             try:
-                self._others[key] = entry.time, Witness(**decode(entry.value))
+                self._others[key] = entry.time, GatewayReport(**decode(entry.value))
             except (ValueError, TypeError) as error:
                 _log.error("certificates: ignoring an invalid gateway report: %s", error)
-        self._heard.set()
+        self._report_received.set()
 
     def confirm(self, revision: int) -> None:
         """Schedule a report that this gateway serves a revision that another gateway waits for."""
         # Revisions restart at 1 in a recreated bucket.
-        shows = min(self._own.shows, self._bucket.known[1])
-        self._own = replace(self._own, shows=max(shows, revision))
+        served_revision = min(self._report.shows, self._bucket.position[1])
+        self._report = replace(self._report, shows=max(served_revision, revision))
         self._wake.set()
 
-    def look(self, holder: str, name: str, token: str, answer: str) -> None:
+    def check_for_peer(self, holder: str, name: str, token: str, answer: str) -> None:
         """Run an HTTP preflight check on behalf of a gateway in another cluster."""
-        asking = self._others.get(_key(holder))
-        if asking is None or asking[1].cluster == self._own.cluster:
+        requester = self._others.get(_key(holder))
+        if requester is None or requester[1].cluster == self._report.cluster:
             return
 
-        async def see() -> None:
-            found = await self._look(name, token, answer)
-            seen = {**self._own.seen, token: found}
-            self._own = replace(self._own, seen=dict([*seen.items()][-MOST_LOOKS:]))
+        async def run_check() -> None:
+            result = await self._check(name, token, answer)
+            results = {**self._report.seen, token: result}
+            self._report = replace(self._report, seen=dict([*results.items()][-MAX_REMOTE_CHECKS:]))
             self._wake.set()
 
-        if len(self._looks) < MOST_LOOKS and token not in self._own.seen:
-            task = asyncio.create_task(see(), name="certificate preflight")
-            self._looks.add(task)
-            task.add_done_callback(self._looks.discard)
+        if len(self._checks) < MAX_REMOTE_CHECKS and token not in self._report.seen:
+            task = asyncio.create_task(run_check(), name="certificate preflight")
+            self._checks.add(task)
+            task.add_done_callback(self._checks.discard)
 
-    def share(self, key: str) -> float:
+    def hash_fraction(self, key: str) -> float:
         """Return a stable hash of the key and this gateway's name, in the range [0, 1)."""
-        return _share(self._own.gateway, key)
+        return _hash_fraction(self._report.gateway, key)
 
-    def is_ours(self, key: str) -> bool:
+    def is_assigned(self, key: str) -> bool:
         """Return whether rendezvous hashing assigns the task with this key to this gateway."""
-        there = [_share(one.gateway, key) for _, one in self._there()]
-        return self.share(key) >= max(there, default=0.0)
+        peer_hashes = [_hash_fraction(peer.gateway, key) for _, peer in self._live_reports()]
+        return self.hash_fraction(key) >= max(peer_hashes, default=0.0)
 
-    def seal_otherwise(self) -> bool:
+    def keys_differ(self) -> bool:
         """Return whether any other gateway encrypts secrets with a different key."""
-        return any(one.seals != self._own.seals for _, one in self._there())
+        return any(peer.seals != self._report.seals for _, peer in self._live_reports())
 
-    async def agree(self, revision: int) -> None:
+    async def wait_for_revision(self, revision: int) -> None:
         """Wait until all gateways serve this revision of the bucket."""
-        while self._bucket.known[1] < revision:  # noqa: ASYNC110 - updated by another task
-            await asyncio.sleep(_STEP)
-        await self._all_show()
+        while self._bucket.position[1] < revision:  # noqa: ASYNC110 - updated by another task
+            await asyncio.sleep(_POLL_SECONDS)
+        await self._wait_for_workers()
 
-        def late() -> list[str]:
-            return [key for key, one in self._there() if one.shows < revision]
+        def lagging() -> list[str]:
+            return [key for key, peer in self._live_reports() if peer.shows < revision]
 
-        await self._until(lambda: not late(), PATIENCE)
-        self._silent.update(late())
+        await self._wait_until(lambda: not lagging(), REPORT_TIMEOUT)
+        self._unresponsive.update(lagging())
 
-    async def fault_elsewhere(self, token: str, clusters: int) -> str:
+    async def remote_error(self, token: str, clusters: int) -> str:
         """Return an error from the other clusters' preflight checks, or "" if they passed.
 
         The checks pass when `clusters` other clusters succeed, or all of them if there are fewer.
         """
-        there = {one.cluster for _, one in self._there()} - {self._own.cluster}
-        enough = min(clusters, len(there))
+        other_clusters = {peer.cluster for _, peer in self._live_reports()} - {self._report.cluster}
+        required = min(clusters, len(other_clusters))
 
-        def found() -> dict[str, str]:
-            seen = dict.fromkeys(there, "the check timed out")
-            for _, one in self._there():
+        def results_by_cluster() -> dict[str, str]:
+            results = dict.fromkeys(other_clusters, "the check timed out")
+            for _, peer in self._live_reports():
                 # A cluster passes if any one of its gateways succeeds.
-                if token in one.seen and seen.get(one.cluster):
-                    seen[one.cluster] = one.seen[token]
-            return seen
+                if token in peer.seen and results.get(peer.cluster):
+                    results[peer.cluster] = peer.seen[token]
+            return results
 
         def decided() -> bool:
-            return [*found().values()].count("") >= enough or all(
-                token in one.seen for _, one in self._there() if one.cluster in there
+            return [*results_by_cluster().values()].count("") >= required or all(
+                token in peer.seen for _, peer in self._live_reports() if peer.cluster in other_clusters
             )
 
-        await self._until(decided, PATIENCE)
-        if [*found().values()].count("") >= enough:
+        await self._wait_until(decided, REPORT_TIMEOUT)
+        if [*results_by_cluster().values()].count("") >= required:
             return ""
-        return next(f"{fault} (from {cluster})" for cluster, fault in found().items() if fault)
+        return next(f"{error} (from {cluster})" for cluster, error in results_by_cluster().items() if error)
 
-    def _there(self) -> Iterator[tuple[str, Witness]]:
-        since = time.time() - 2 * PRESENT
-        for key, (at, one) in self._others.items():
-            if at > since and key not in self._silent:
-                yield key, one
+    def _live_reports(self) -> Iterator[tuple[str, GatewayReport]]:
+        since = time.time() - 2 * HEARTBEAT_SECONDS
+        for key, (at, peer) in self._others.items():
+            if at > since and key not in self._unresponsive:
+                yield key, peer
 
-    async def _all_show(self) -> None:
+    async def _wait_for_workers(self) -> None:
         """Wait until all processes of this gateway have applied the known bucket changes."""
-        shown = self._shown()
-        while not shown():  # noqa: ASYNC110 - no cross-process event to wait on
-            await asyncio.sleep(_STEP)
+        is_synced = self._sync_barrier()
+        while not is_synced():  # noqa: ASYNC110 - no cross-process event to wait on
+            await asyncio.sleep(_POLL_SECONDS)
 
-    async def _until(self, done: Callable[[], bool], seconds: float) -> None:
+    async def _wait_until(self, done: Callable[[], bool], seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not done():
-                    self._heard.clear()
-                    await self._heard.wait()
+                    self._report_received.clear()
+                    await self._report_received.wait()
 
     async def _run(self) -> None:
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PRESENT):
+                async with asyncio.timeout(HEARTBEAT_SECONDS):
                     await self._wake.wait()
             self._wake.clear()
-            own = self._own
-            await self._all_show()
+            report = self._report
+            await self._wait_for_workers()
             entry = self._bucket.records.get(self._key)
             try:
                 revision = 0 if entry is None else entry.revision
-                await self._bucket.write(self._key, encode(asdict(own)), revision)
-                gone = time.time() - _FORGOTTEN
-                for key in [key for key, (at, _) in self._others.items() if at < gone]:
+                await self._bucket.write(self._key, encode(asdict(report)), revision)
+                cutoff = time.time() - _REPORT_RETENTION_SECONDS
+                for key in [key for key, (at, _) in self._others.items() if at < cutoff]:
                     await self._bucket.write(key, None, self._bucket.revision(key))
             except (Conflict, StateUnavailable):
                 # Our last write has not been delivered back to us yet, or NATS is unavailable.
-                await asyncio.sleep(10 * _STEP)
+                await asyncio.sleep(10 * _POLL_SECONDS)
                 self._wake.set()
 
 
@@ -220,6 +220,6 @@ def _key(gateway: str) -> str:
     return f"{GATEWAYS}.{gateway.encode().hex()}"
 
 
-def _share(gateway: str, key: str) -> float:
+def _hash_fraction(gateway: str, key: str) -> float:
     digest = blake2b(f"{gateway}\0{key}".encode(), digest_size=4).digest()
     return int.from_bytes(digest, "big") / 2**32

@@ -14,10 +14,10 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import Locked
+from smartgw.base.vault import DecryptionError
 from smartgw.features.apps.queries import changed_apps
-from smartgw.features.certificates.acme.authorities import LOCAL, Authorities
-from smartgw.features.certificates.acme.dns_challenge import SPREAD
+from smartgw.features.certificates.acme.authorities import LOCAL, CaAccounts
+from smartgw.features.certificates.acme.dns_challenge import PROPAGATION_SECONDS
 from smartgw.features.certificates.acme.inventory import (
     PLATFORM,
     CertificateInventory,
@@ -25,31 +25,31 @@ from smartgw.features.certificates.acme.inventory import (
 )
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.acme.orders import RECHECK_SECONDS, OrderRunner
-from smartgw.features.certificates.acme.propagation import GATEWAYS, Witnesses
-from smartgw.features.certificates.bucket import TELL_SECONDS, RecordBucket
+from smartgw.features.certificates.acme.propagation import GATEWAYS, PropagationTracker
+from smartgw.features.certificates.bucket import ANNOUNCE_DELAY_SECONDS, RecordBucket
 from smartgw.features.certificates.data.records import (
     ACCOUNT,
     CERTIFICATES,
     CertificateRecord,
     NewerVersion,
     certificate_key,
-    name_of,
+    hostname_from_key,
 )
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import own_sites
-from smartgw.features.certificates.status import Overview
+from smartgw.features.certificates.status import CertificateOverview
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.domains.records import DOMAINS
-from smartgw.features.domains.scheduler import LookTurns
-from smartgw.state.desired import StateDifference
+from smartgw.features.domains.scheduler import FairSlots
+from smartgw.state.desired import StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import OrderFailed
 from smartgw_certs.admission import Obstacle
 from smartgw_certs.pending import PendingOrder
 from smartgw_certs.schedule import HOUR
-from smartgw_hosts.tasks import end, wait_at_most
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
-_SLICE: Final = 0.004
+_SLICE_SECONDS: Final = 0.004
 _SLICE_PAUSE: Final = 0.016
 """Seconds to yield to other tasks between two slices of work."""
 
@@ -76,26 +76,26 @@ class Backlog:
         """Queue a call to `handle` for each key, unless that call is already queued."""
         self._due.update(dict.fromkeys((handle, key) for key in keys))
         if self._due and self._next is None:
-            self._next = self._loop.call_at(self._begin, self._go_on)
+            self._next = self._loop.call_at(self._begin, self._run_slice)
 
     def stop(self) -> None:
         """Discard the pending work."""
         self._due.clear()
 
-    def _go_on(self) -> None:
-        end = time.monotonic() + _SLICE
+    def _run_slice(self) -> None:
+        end = time.monotonic() + _SLICE_SECONDS
         try:
             while self._due and time.monotonic() < end:
                 (handle, key), _ = self._due.popitem()
                 handle(key)
         finally:
-            self._next = self._loop.call_later(_SLICE_PAUSE, self._go_on) if self._due else None
+            self._next = self._loop.call_later(_SLICE_PAUSE, self._run_slice) if self._due else None
             if not self._due:
                 self._on_done()
 
 
-EVERY: Final = 6 * HOUR
-_PAUSE: Final = 0.05
+RENEWAL_POLL_SECONDS: Final = 6 * HOUR
+_REQUEST_GAP_SECONDS: Final = 0.05
 """Seconds between two requests, so that 100,000 certificates take under two hours."""
 
 _log = logging.getLogger(__name__)
@@ -107,16 +107,16 @@ class RenewalWindows:
     def __init__(
         self,
         bucket: RecordBucket,
-        authorities: Authorities,
-        witnesses: Witnesses,
-        wall: Callable[[], float],
+        accounts: CaAccounts,
+        propagation: PropagationTracker,
+        clock: Callable[[], float],
     ) -> None:
         self._bucket = bucket
-        self._authorities = authorities
-        self._witnesses = witnesses
-        self._wall = wall
+        self._accounts = accounts
+        self._propagation = propagation
+        self._clock = clock
         self._due: list[tuple[float, str, str]] = []
-        self._followed: dict[str, str] = {}
+        self._tracked: dict[str, str] = {}
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -126,32 +126,32 @@ class RenewalWindows:
 
     async def stop(self) -> None:
         """Stop polling."""
-        await end(self._task)
+        await cancel_and_wait(self._task)
 
-    def follow(self, record: CertificateRecord, *, fresh: bool) -> None:
+    def track(self, record: CertificateRecord, *, fresh: bool) -> None:
         """Start polling for a certificate: immediately if it is `fresh`, or else within 6 hours."""
         name = record.names[0]
-        if record.authority not in ("", LOCAL) and self._followed.get(name) != record.id:
-            self._followed[name] = record.id
-            wait = 0.0 if fresh else EVERY * self._witnesses.share(record.id)
-            self._plan(name, record.id, wait)
+        if record.authority not in ("", LOCAL) and self._tracked.get(name) != record.id:
+            self._tracked[name] = record.id
+            wait = 0.0 if fresh else RENEWAL_POLL_SECONDS * self._propagation.hash_fraction(record.id)
+            self._schedule(name, record.id, wait)
 
-    def _plan(self, name: str, id: str, wait: float) -> None:
-        heapq.heappush(self._due, (self._wall() + wait, name, id))
+    def _schedule(self, name: str, id: str, wait: float) -> None:
+        heapq.heappush(self._due, (self._clock() + wait, name, id))
         self._wake.set()
 
     async def _run(self) -> None:
         while True:
             self._wake.clear()
-            wait = self._due[0][0] - self._wall() if self._due else EVERY
+            wait = self._due[0][0] - self._clock() if self._due else RENEWAL_POLL_SECONDS
             if wait <= 0:
                 _, name, id = heapq.heappop(self._due)
-                again = await self._ask(name, id)
-                if again is not None:
-                    self._plan(name, id, again)
-                elif self._followed.get(name) == id:
-                    del self._followed[name]
-                await asyncio.sleep(_PAUSE)
+                next_poll = await self._poll(name, id)
+                if next_poll is not None:
+                    self._schedule(name, id, next_poll)
+                elif self._tracked.get(name) == id:
+                    del self._tracked[name]
+                await asyncio.sleep(_REQUEST_GAP_SECONDS)
                 continue
             try:
                 async with asyncio.timeout(wait):
@@ -159,7 +159,7 @@ class RenewalWindows:
             except TimeoutError:
                 continue
 
-    async def _ask(self, name: str, id: str) -> float | None:
+    async def _poll(self, name: str, id: str) -> float | None:
         """Update a renewal window. Return the seconds to the next poll, or None to stop polling."""
         key = certificate_key(name)
         entry = self._bucket.records.get(key)
@@ -171,19 +171,19 @@ class RenewalWindows:
             return None  # a new order will replace the invalid record
         if record.id != id:
             return None
-        if not self._witnesses.is_ours(key) or record.not_after < self._wall():
-            return EVERY
+        if not self._propagation.is_assigned(key) or record.not_after < self._clock():
+            return RENEWAL_POLL_SECONDS
         try:
-            account = await self._authorities.account(record.authority)
-            window, again = await in_thread(lambda: account.renewal_window(id))
+            account = await self._accounts.account(record.authority)
+            window, next_poll = await in_thread(lambda: account.renewal_window(id))
             # A negative timestamp would make the whole record, including the certificate, invalid.
             span = (0, 0) if window is None else (max(0, window.start), max(0, window.end))
             if span != record.window and not record.holder:
                 await self._bucket.write(key, replace(record, window=span).encode(), entry.revision)
-        except (OrderFailed, Conflict, StateUnavailable, Locked) as error:
+        except (OrderFailed, Conflict, StateUnavailable, DecryptionError) as error:
             _log.info("certificates: cannot update the renewal window for %s: %s", name, error)
             return HOUR
-        return again
+        return next_poll
 
 
 MAX_ATTEMPTS: Final = 16
@@ -194,7 +194,7 @@ RETENTION_SECONDS: Final = 30 * 86_400.0
 """Seconds after expiry until a certificate that is no longer needed is deleted."""
 _MAX_STALE: Final = 1_000
 """Outdated entries that the queue may hold before it is rebuilt."""
-_BATCH: Final = 50
+_BATCH_SIZE: Final = 50
 
 
 class OrderScheduler:
@@ -213,24 +213,24 @@ class OrderScheduler:
         inventory: CertificateInventory,
         runner: OrderRunner,
         *,
-        witnesses: Witnesses,
+        propagation: PropagationTracker,
         windows: RenewalWindows,
         serve: Callable[[Mapping[str, PendingOrder | None]], None],
     ) -> None:
-        self.overview = Overview()
+        self.overview = CertificateOverview()
         self._settings = settings
         self._inventory = inventory
         self._runner = runner
-        self._witnesses = witnesses
+        self._propagation = propagation
         self._windows = windows
         self._serve = serve
         self._wake = asyncio.Event()
         # Cached certificates are served at once, so planning can wait until the gateway is ready.
-        self._backlog = Backlog(self._wake.set, TELL_SECONDS if inventory.bucket.known[1] else 0.0)
+        self._backlog = Backlog(self._wake.set, ANNOUNCE_DELAY_SECONDS if inventory.bucket.position[1] else 0.0)
         self._pending: dict[str, PendingOrder] = {}
         self._queue: list[tuple[float, str]] = []
         self._attempts: dict[str, asyncio.Task[None]] = {}
-        self._slots = LookTurns(MAX_ATTEMPTS)
+        self._slots = FairSlots(MAX_ATTEMPTS)
         self._task: asyncio.Task[None] | None = None
         self._registering: asyncio.Task[None] | None = None
         self._registered_contact: str | None = None
@@ -244,7 +244,7 @@ class OrderScheduler:
     async def stop(self) -> None:
         """Stop ordering. Another gateway takes over the orders in progress."""
         self._backlog.stop()
-        await end(*self._attempts.values(), self._task, self._registering)
+        await cancel_and_wait(*self._attempts.values(), self._task, self._registering)
 
     def configure(self) -> None:
         """Apply the gateway's hostnames and contact address from changed settings."""
@@ -254,28 +254,28 @@ class OrderScheduler:
         self._inventory.own = own
         # A removed name that kept its renewal time would have its certificate deleted at that time.
         for name in (*own, *removed):
-            self._plan(name)
+            self._schedule(name)
         self._wake.set()
 
-    def follow(self, difference: StateDifference) -> None:
+    def apply(self, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
-        self._backlog.add(self._follow_domain, difference.of(DOMAINS))
-        self._backlog.add(self._follow_app, changed_apps(difference))
-        if changed_zones(difference):
+        self._backlog.add(self._apply_domain, diff.of(DOMAINS))
+        self._backlog.add(self._apply_app, changed_apps(diff))
+        if changed_zones(diff):
             # A new zone may be able to answer a DNS challenge.
             self._runner.zone_changes += 1
             for name, obstacle in [*self._inventory.obstacles.items()]:
-                if obstacle is Obstacle.NO_WAY:
-                    self._plan(name, time.time() + SPREAD)
+                if obstacle is Obstacle.NO_CHALLENGE:
+                    self._schedule(name, time.time() + PROPAGATION_SECONDS)
 
-    def _follow_domain(self, key: str) -> None:
+    def _apply_domain(self, key: str) -> None:
         base = self._settings().base_domains[0]
-        for name in self._inventory.tenants.follow_domain(self._inventory.desired(), key, base):
-            self._plan(name)
+        for name in self._inventory.tenants.apply_domain(self._inventory.state(), key, base):
+            self._schedule(name)
 
-    def _follow_app(self, app_id: str) -> None:
-        for name in self._inventory.tenants.follow_app(self._inventory.desired(), app_id):
-            self._plan(name)
+    def _apply_app(self, app_id: str) -> None:
+        for name in self._inventory.tenants.apply_app(self._inventory.state(), app_id):
+            self._schedule(name)
 
     def changed(self, keys: Collection[str]) -> None:
         """Apply changed bucket records: a single one immediately, several in the background."""
@@ -287,12 +287,12 @@ class OrderScheduler:
 
     def _record_changed(self, key: str, *, fresh: bool = False) -> None:
         if key.startswith(f"{GATEWAYS}."):
-            self._witnesses.changed(key)
+            self._propagation.changed(key)
         if key == ACCOUNT and self._registering is not None and self._registering.done():
             self._registering = None  # a restore may have brought back another account
         if not key.startswith(f"{CERTIFICATES}."):
             return
-        name = name_of(key)
+        name = hostname_from_key(key)
         stored = None
         self._inventory.newer.discard(key)
         try:
@@ -301,10 +301,10 @@ class OrderScheduler:
             _log.error("certificates: ignoring the invalid record for %s: %s", name, error)
             if isinstance(error, NewerVersion):
                 self._inventory.newer.add(key)
-        self._plan(name, stored=stored)
+        self._schedule(name, stored=stored)
         if stored is not None:
-            self._runner.recent.note(stored.record, time.time())
-            self._windows.follow(stored.record, fresh=fresh)
+            self._runner.recent.track(stored.record, time.time())
+            self._windows.track(stored.record, fresh=fresh)
         self._serve_challenges(key, stored)
 
     def _serve_challenges(self, key: str, stored: StoredCertificate | None) -> None:
@@ -320,11 +320,11 @@ class OrderScheduler:
             self._serve({key: order})
         if record.answers and record.holder != self._settings().gateway:
             if record.looking:
-                self._witnesses.look(record.holder, record.names[0], *record.answers[0])
+                self._propagation.check_for_peer(record.holder, record.names[0], *record.answers[0])
             else:
-                self._witnesses.confirm(stored.revision)
+                self._propagation.confirm(stored.revision)
 
-    def _plan(
+    def _schedule(
         self, name: str, earliest: float = 0.0, *, stored: StoredCertificate | None = None
     ) -> None:
         """Schedule the next check of a name. `stored` is its record, if that was just read."""
@@ -333,16 +333,16 @@ class OrderScheduler:
         now = time.time()
         if inventory.site(name) is None or certificate_key(name) in inventory.newer:
             inventory.obstacles.pop(name, None)
-            self.overview.note(name, None, now)
+            self.overview.update(name, None, now)
             if not stored.exists:
                 inventory.planned.pop(name, None)
                 return
             due = (stored.record.not_after or stored.written) + RETENTION_SECONDS
         else:
             covered = inventory.obstacles.get(name) is Obstacle.COVERED
-            self.overview.note(name, None if covered else stored.record, now)
+            self.overview.update(name, None if covered else stored.record, now)
             # The DNS record of a new name may not have reached every gateway yet.
-            due = stored.record.next_at(int(now)) if stored.exists else now + SPREAD
+            due = stored.record.next_at(int(now)) if stored.exists else now + PROPAGATION_SECONDS
             due = max(due, stored.held_until)
         inventory.planned[name] = max(now, earliest, due)
         heapq.heappush(self._queue, (inventory.planned[name], name))
@@ -361,7 +361,7 @@ class OrderScheduler:
             # Only the first backlog holds up orders: a tenant that keeps writing can refill it.
             caught_up = caught_up or (bucket.loaded and not self._backlog)
             current = caught_up and bucket.loaded and not bucket.fault
-            if current and now >= self._runner.pause_of(PLATFORM).until:
+            if current and now >= self._runner.last_pause(PLATFORM).until:
                 self._register_accounts()
                 self._start_due(now)
                 if self._queue:
@@ -380,7 +380,7 @@ class OrderScheduler:
 
     def _start_due(self, now: float) -> None:
         """Queue the names that are due, and start attempts while their tenants have slots."""
-        for _ in range(_BATCH):
+        for _ in range(_BATCH_SIZE):
             if not self._queue or self._queue[0][0] > now:
                 break
             at, name = heapq.heappop(self._queue)
@@ -391,13 +391,13 @@ class OrderScheduler:
                 self._start(name, slot=None)
             else:
                 app_id = "" if site is None else site.app_id or ""
-                self._slots.wait(self._inventory.tenant(site), name, app_id=app_id)
-        while (waiting := self._slots.begin()) is not None:
+                self._slots.enqueue(self._inventory.tenant(site), name, app_id=app_id)
+        while (waiting := self._slots.acquire_next()) is not None:
             tenant, name = waiting
             planned = self._inventory.planned.get(name)
             # The name may have been removed or postponed while it was queued.
             if planned is None or planned > now or name in self._attempts:
-                self._slots.end(tenant)
+                self._slots.release(tenant)
             else:
                 self._start(name, slot=tenant)
 
@@ -411,7 +411,7 @@ class OrderScheduler:
         `slot` is the tenant whose slot the attempt holds, or None.
         """
         # The name may change meanwhile, so check it again soon.
-        delay = SPREAD
+        delay = PROPAGATION_SECONDS
         try:
             if (site := self._inventory.site(name)) is not None:
                 delay = await self._runner.run(site)
@@ -426,6 +426,6 @@ class OrderScheduler:
         finally:
             del self._attempts[name]
             if slot is not None:
-                self._slots.end(slot)
+                self._slots.release(slot)
             self._wake.set()
-        self._plan(name, time.time() + delay)
+        self._schedule(name, time.time() + delay)

@@ -14,74 +14,74 @@ from typing import Final
 
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.os.record_file import RecordFile
-from smartgw.base.vault import Locked, Vault
+from smartgw.base.vault import DecryptionError, Encryptor
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw_certs.checks import CertificateRefused, read
+from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.choice import Certificate
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
-_MAX_AWAKE: Final = 1_000
-_MEMORY: Final = 0.5
+_MAX_CACHED: Final = 1_000
+_LOOKUP_TTL_SECONDS: Final = 0.5
 """Seconds to cache a lookup. Handshakes arrive in bursts, while certificates rarely change."""
 
 _log = logging.getLogger(__name__)
 
 
-class SleepingCertificates:
+class CertificateCache:
     """An LRU cache of the certificates in the file at `path`.
 
     `decrypt_error` describes the last private key that could not be decrypted.
     """
 
-    def __init__(self, path: Path, vault: Vault) -> None:
+    def __init__(self, path: Path, encryptor: Encryptor) -> None:
         self.path = path
-        self.locked = ""
+        self.decrypt_error = ""
         self._records = RecordFile(path)
-        self._vault = vault
-        self._awake: OrderedDict[str, tuple[int, Certificate | None]] = OrderedDict()
-        self._found: dict[str, list[Certificate]] = {}
-        self._until = 0.0
+        self._encryptor = encryptor
+        self._loaded: OrderedDict[str, tuple[int, Certificate | None]] = OrderedDict()
+        self._lookups: dict[str, list[Certificate]] = {}
+        self._lookups_expire_at = 0.0
         self._log = RateLimitedLogger(30.0, _log)
 
     def find(self, hostname: str) -> Sequence[Certificate]:
         """Return the certificates that cover a lowercase hostname."""
         now = time.monotonic()
-        if now > self._until or len(self._found) >= _MAX_AWAKE:
-            self._found = {}
-            self._until = now + _MEMORY
-        found = self._found.get(hostname)
-        if found is None:
+        if now > self._lookups_expire_at or len(self._lookups) >= _MAX_CACHED:
+            self._lookups = {}
+            self._lookups_expire_at = now + _LOOKUP_TTL_SECONDS
+        matches = self._lookups.get(hostname)
+        if matches is None:
             parent = hostname.partition(".")[2]
-            there = self.of(hostname, f"{WILDCARD}{parent}", parent)
-            found = self._found[hostname] = [one for one in there if one.covers(hostname)]
-        return found
+            candidates = self.by_name(hostname, f"{WILDCARD}{parent}", parent)
+            matches = self._lookups[hostname] = [candidate for candidate in candidates if candidate.covers(hostname)]
+        return matches
 
-    def of(self, *names: str) -> list[Certificate]:
+    def by_name(self, *names: str) -> list[Certificate]:
         """Return the valid certificates whose first hostname is one of these."""
         try:
             revisions = self._records.revisions([*map(certificate_key, names)])
-            there = [self._wake(key, revision) for key, revision in revisions.items()]
+            candidates = [self._load(key, revision) for key, revision in revisions.items()]
         except sqlite3.Error as error:
             self._log(logging.ERROR, "read", f"certificates: cannot read {self.path}: {error}")
             return []
-        return [one for one in there if one is not None]
+        return [candidate for candidate in candidates if candidate is not None]
 
     def close(self) -> None:
         """Close the file."""
         self._records.close()
 
-    def _wake(self, key: str, revision: int) -> Certificate | None:
-        known = self._awake.get(key)
-        if known is not None and known[0] == revision:
-            self._awake.move_to_end(key)
-            return known[1]
-        if len(self._awake) >= _MAX_AWAKE:
-            self._awake.popitem(last=False)
-        certificate, before = self._read(key), known and known[1]
-        if certificate is not None and before and before.chain == certificate.chain:
+    def _load(self, key: str, revision: int) -> Certificate | None:
+        cached = self._loaded.get(key)
+        if cached is not None and cached[0] == revision:
+            self._loaded.move_to_end(key)
+            return cached[1]
+        if len(self._loaded) >= _MAX_CACHED:
+            self._loaded.popitem(last=False)
+        certificate, previous = self._read(key), cached and cached[1]
+        if certificate is not None and previous and previous.chain == certificate.chain:
             # Only the state of the renewal order changed, so keep the loaded certificate.
-            certificate = before
-        self._awake[key] = revision, certificate
+            certificate = previous
+        self._loaded[key] = revision, certificate
         return certificate
 
     def _read(self, key: str) -> Certificate | None:
@@ -90,20 +90,20 @@ class SleepingCertificates:
             record = CertificateRecord.decode(key, value)
             if not record.chain:
                 return None
-            return read(
+            return load_certificate(
                 record.chain.encode(),
-                self._vault.open(key, record.key),
+                self._encryptor.open(key, record.key),
                 time.time(),
                 record.names,
                 by_operator=record.by_operator,
-                out_of_date=True,
+                ignore_validity=True,
             )
-        except Locked as error:
-            self.locked = f"the private key of {record.names[0]} cannot be decrypted: {error}"
-            _log.error("certificates: %s", self.locked)
-        except CertificateRefused as refused:
+        except DecryptionError as error:
+            self.decrypt_error = f"the private key of {record.names[0]} cannot be decrypted: {error}"
+            _log.error("certificates: %s", self.decrypt_error)
+        except CertificateRefused as rejection:
             _log.error(
-                "certificates: not serving the certificate for %s: %s", record.names[0], refused
+                "certificates: not serving the certificate for %s: %s", record.names[0], rejection
             )
         except ValueError:
             pass  # a new order will replace the invalid record

@@ -13,21 +13,21 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base.telemetry.problem import (
-    PartFault,
+    Finding,
     ProblemType,
     Severity,
     Subject,
 )
-from smartgw_certs.checks import REMEDIES, CertificateRefused, peek, read
+from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, peek, load_certificate
 from smartgw_certs.choice import Certificate
 from smartgw_hosts.file_watch import FileWatch
 
 POLL_SECONDS: Final = 1.0
-_WOKEN: Final = 500
+_LOADS_PER_POLL: Final = 500
 """The maximum number of certificates loaded per poll, for gateways that have thousands."""
-_PAUSE: Final = 0.001
+_LOAD_PAUSE_SECONDS: Final = 0.001
 """Seconds to sleep between two loads, which lets the event loop run."""
-EXPIRING: Final = 14 * 86_400
+EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
 """Seconds before expiry at which a certificate is reported as a problem."""
 
 _log = logging.getLogger(__name__)
@@ -41,15 +41,15 @@ CERTIFICATE_EXPIRING = ProblemType(
 )
 
 
-def ends_in(left: float) -> str:
+def describe_expiry(remaining: float) -> str:
     """Return a phrase such as "expires in 3 days" for the remaining lifetime in seconds."""
-    if left <= 0:
+    if remaining <= 0:
         return "has expired"
-    days = int(left // 86_400)
-    return f"expires in {days} days" if days > 1 else f"expires in {int(left // 3_600)} hours"
+    days = int(remaining // 86_400)
+    return f"expires in {days} days" if days > 1 else f"expires in {int(remaining // 3_600)} hours"
 
 
-def read_files(certificate: Path, key: Path, *, out_of_date: bool = False) -> Certificate:
+def read_files(certificate: Path, key: Path, *, ignore_validity: bool = False) -> Certificate:
     """Load a certificate and its key from files.
 
     Args:
@@ -60,10 +60,10 @@ def read_files(certificate: Path, key: Path, *, out_of_date: bool = False) -> Ce
         OSError: A file cannot be read.
     """
     pem, key_pem = certificate.read_bytes(), key.read_bytes()
-    return read(pem, key_pem, time.time(), by_operator=True, out_of_date=out_of_date)
+    return load_certificate(pem, key_pem, time.time(), by_operator=True, ignore_validity=ignore_validity)
 
 
-class _Followed:
+class _WatchedCertificate:
     """A watched certificate and key file. `current` is None until both are valid.
 
     At startup only the hostnames are read. The rest is loaded on the first handshake or by an early
@@ -71,24 +71,24 @@ class _Followed:
     """
 
     def __init__(self, certificate: Path, key: Path) -> None:
-        self.refused = ""
+        self.rejection = ""
         self._certificate = certificate
         self._key = key
-        self._reading = threading.Lock()
+        self._lock = threading.Lock()
         self._watch = FileWatch(certificate, key)
         self.current = self._peek()
         if self.current is None:
             self._read()
 
     @property
-    def asleep(self) -> bool:
+    def unloaded(self) -> bool:
         """Whether only the hostnames have been read so far."""
-        return self.current is not None and self.current.wake is not None
+        return self.current is not None and self.current.load is not None
 
-    def wake(self) -> Certificate | None:
+    def load(self) -> Certificate | None:
         """Load the full certificate if it has not been loaded yet."""
-        with self._reading:
-            if self.asleep:
+        with self._lock:
+            if self.unloaded:
                 self._read()
             return self.current
 
@@ -96,83 +96,83 @@ class _Followed:
         """Check the files for changes. Return whether a new certificate was loaded."""
         if not self._watch.settled():
             return False
-        with self._reading:
+        with self._lock:
             return self._read()
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield a finding if the certificate expires soon or its replacement was rejected."""
         current, file = self.current, self._certificate
-        left = 0.0 if current is None else current.not_after - time.time()
-        if left >= EXPIRING and not self.refused:
+        remaining = 0.0 if current is None else current.not_after - time.time()
+        if remaining >= EXPIRY_WARNING_SECONDS and not self.rejection:
             return
         name = file.name if current is None else min(current.names)
         facts = {
             "name": name,
-            "ends": "cannot be replaced" if self.refused and left > 0 else ends_in(left),
-            "why": f"; {self.refused}" if self.refused else "",
-            "effect": "No impact yet." if left > 0 else "Browsers refuse to connect.",
+            "ends": "cannot be replaced" if self.rejection and remaining > 0 else describe_expiry(remaining),
+            "why": f"; {self.rejection}" if self.rejection else "",
+            "effect": "No impact yet." if remaining > 0 else "Browsers refuse to connect.",
             "next": f"Write a new certificate to {file}. The gateway reloads it automatically.",
         }
-        severity = Severity.CRITICAL if left <= 0 else None
+        severity = Severity.CRITICAL if remaining <= 0 else None
         subject = Subject("certificate", name)
-        yield PartFault(CERTIFICATE_EXPIRING, facts, subject, severity)
+        yield Finding(CERTIFICATE_EXPIRING, facts, subject, severity)
 
     def _peek(self) -> Certificate | None:
         try:
-            found = peek(self._certificate.read_bytes())
+            certificate = peek(self._certificate.read_bytes())
         except OSError:
             return None
-        return found and replace(found, by_operator=True, wake=self.wake)
+        return certificate and replace(certificate, by_operator=True, load=self.load)
 
     def _read(self) -> bool:
-        name, first = self._certificate, self.current is None or self.asleep
+        name, first = self._certificate, self.current is None or self.unloaded
         try:
             # An expired certificate is better than none, but must not replace a loaded one.
-            self.current = read_files(name, self._key, out_of_date=first)
+            self.current = read_files(name, self._key, ignore_validity=first)
         except (CertificateRefused, OSError) as error:
             if isinstance(error, CertificateRefused):
-                fault, remedy = str(error), REMEDIES[error.fault]
+                reason, hint = str(error), REJECTION_HINTS[error.reason]
             else:
-                fault, remedy = (
+                reason, hint = (
                     f"cannot read the file: {error.strerror}",
                     "check that it exists and is readable",
                 )
-            serves = (
+            effect = (
                 "no certificate is served" if first else "the previous certificate stays in use"
             )
-            self.refused = f"{name.name} was rejected, so {serves}"
-            _log.error("%s was rejected, so %s: %s; %s", name, serves, fault, remedy)
+            self.rejection = f"{name.name} was rejected, so {effect}"
+            _log.error("%s was rejected, so %s: %s; %s", name, effect, reason, hint)
             if first:
                 self.current = None
             return False
-        self.refused = ""
+        self.rejection = ""
         if not first:
             _log.info("%s: loaded a new certificate", name)
         return True
 
 
-class FollowedCertificates:
+class WatchedCertificates:
     """A set of watched certificate files. The constructor and `poll` do blocking I/O."""
 
     def __init__(self, files: Iterable[tuple[Path, Path]]) -> None:
-        self._all = [_Followed(*pair) for pair in files]
-        self._asleep = [*self._all]
+        self._all = [_WatchedCertificate(*pair) for pair in files]
+        self._unloaded = [*self._all]
 
     @property
     def current(self) -> list[Certificate]:
         """Return the certificates in use."""
-        return [each.current for each in self._all if each.current is not None]
+        return [watched.current for watched in self._all if watched.current is not None]
 
     def poll(self) -> bool:
         """Check the files for changes. Return whether any certificate was loaded."""
-        changed = any([each.poll() for each in self._all])
-        woken, self._asleep = self._asleep[:_WOKEN], self._asleep[_WOKEN:]
-        for each in woken:
-            each.wake()
-            time.sleep(_PAUSE)
-        return changed or bool(woken)
+        changed = any([watched.poll() for watched in self._all])
+        batch, self._unloaded = self._unloaded[:_LOADS_PER_POLL], self._unloaded[_LOADS_PER_POLL:]
+        for watched in batch:
+            watched.load()
+            time.sleep(_LOAD_PAUSE_SECONDS)
+        return changed or bool(batch)
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Yield the findings for all watched certificates."""
-        for each in self._all:
-            yield from each.faults()
+        for watched in self._all:
+            yield from watched.faults()

@@ -13,15 +13,15 @@ from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec
 from smartgw_certs.schedule import (
-    MOST_FAILURES,
-    Consequence,
+    MAX_FAILURES_PER_HOUR,
+    RetryDecision,
     Failures,
-    Issued,
+    IssuedCertificate,
     Period,
-    after_issues,
+    earliest_reissue,
     next_attempt,
-    next_look,
-    within_limits,
+    next_preflight,
+    earliest_retry,
 )
 from smartgw_hosts.protocol.strict_json import parse_object
 
@@ -30,7 +30,7 @@ CERTIFICATES: Final = "certificates"
 ACCOUNT: Final = "account"
 MAX_BYTES: Final = 60_000
 _MAX_VALUES: Final = 1_000
-_MAX_KEY: Final = 5_000
+_MAX_KEY_CHARS: Final = 5_000
 """The maximum length of an encrypted key in characters, enough for 4,096-bit RSA."""
 
 _Count = Annotated[int, Field(ge=0, lt=1 << 40)]
@@ -41,7 +41,7 @@ def certificate_key(name: str) -> str:
     return f"{CERTIFICATES}.{name.encode().hex()}"
 
 
-def name_of(key: str) -> str:
+def hostname_from_key(key: str) -> str:
     """Return the hostname encoded in a record key, or "" if the key is malformed."""
     try:
         return bytes.fromhex(key.rpartition(".")[2]).decode()
@@ -86,7 +86,7 @@ class CertificateRecord:
 
     names: Annotated[tuple[str, ...], Field(min_length=1)]
     chain: str = ""
-    key: Annotated[str, Field(max_length=_MAX_KEY)] = ""
+    key: Annotated[str, Field(max_length=_MAX_KEY_CHARS)] = ""
     id: str = ""
     not_before: _Count = 0
     not_after: _Count = 0
@@ -110,11 +110,11 @@ class CertificateRecord:
     tenant: Annotated[str, OPTIONAL] = ""
 
     @property
-    def issued(self) -> Issued | None:
+    def issued(self) -> IssuedCertificate | None:
         """The input for scheduling a renewal, or None if a certificate is needed right away."""
         if not self.chain or self.wanted:
             return None
-        return Issued(self.id, Period(self.not_before, self.not_after))
+        return IssuedCertificate(self.id, Period(self.not_before, self.not_after))
 
     @property
     def _window(self) -> Period | None:
@@ -131,33 +131,33 @@ class CertificateRecord:
         return max(
             last if self.by_operator and not self.wanted else 0,
             next_attempt(self.issued, self._window, failures, now),
-            within_limits(self.lately),
+            earliest_retry(self.lately),
             0
             if self.wanted
-            else after_issues(self.issues, Period(self.not_before, self.not_after)),
-            next_look(self.looks, self.looked_at),
+            else earliest_reissue(self.issues, Period(self.not_before, self.not_after)),
+            next_preflight(self.looks, self.looked_at),
         )
 
-    def unordered(self, reason: str, now: int) -> Self:
+    def preflight_failed(self, reason: str, now: int) -> Self:
         """Return the updated record after a failed preflight check."""
-        return replace(self._ended(reason, now), looks=self.looks + 1, looked_at=now)
+        return replace(self._without_lease(reason, now), looks=self.looks + 1, looked_at=now)
 
-    def failed(self, reason: str, follows: Consequence, now: int) -> Self:
+    def failed(self, reason: str, decision: RetryDecision, now: int) -> Self:
         """Return the updated record after a failed order."""
-        ended = self._ended(reason, now)
-        if not follows.failed:
+        ended = self._without_lease(reason, now)
+        if not decision.failed:
             return ended
         return replace(
             ended,
             wanted=False,
             failures=self.failures + 1,
             failed_at=now,
-            retry_after=follows.wait,
-            lately=(*self.lately, now)[-MOST_FAILURES:],
+            retry_after=decision.wait,
+            lately=(*self.lately, now)[-MAX_FAILURES_PER_HOUR:],
             looks=0,
         )
 
-    def _ended(self, reason: str, now: int) -> Self:
+    def _without_lease(self, reason: str, now: int) -> Self:
         since = self.since if self.reason else now
         return replace(self, holder="", answers=(), looking=False, reason=reason, since=since)
 
@@ -183,19 +183,19 @@ _DEFAULTS: Final = {
 """The fields that a record of an earlier version may lack."""
 
 
-def encode(members: Mapping[str, Any]) -> bytes:
+def encode(values: Mapping[str, Any]) -> bytes:
     """Serialize a record's fields as versioned JSON."""
-    return json.dumps({"v": VERSION, **members}, separators=(",", ":")).encode()
+    return json.dumps({"v": VERSION, **values}, separators=(",", ":")).encode()
 
 
 def decode(value: bytes) -> dict[str, Any]:
     """Parse a stored record into its fields. Raises ValueError if it is invalid."""
     if len(value) > MAX_BYTES:
         raise ValueError(f"the record is larger than {MAX_BYTES} bytes")
-    members = parse_object(value, _MAX_VALUES)
-    version = members.pop("v", None)
+    values = parse_object(value, _MAX_VALUES)
+    version = values.pop("v", None)
     if type(version) is int and version > VERSION:
         raise NewerVersion("the record was written by a later version of the gateway")
     if version != VERSION:
         raise ValueError(f"v: the format version must be {VERSION}")
-    return members
+    return values

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from smartgw.base.settings.core import Settings
-from smartgw.base.telemetry.problem import PartFault
-from smartgw.base.vault import make_vault
-from smartgw.features.certificates.data.files import POLL_SECONDS, FollowedCertificates
+from smartgw.base.telemetry.problem import Finding
+from smartgw.base.vault import load_encryptor
+from smartgw.features.certificates.data.files import POLL_SECONDS, WatchedCertificates
 from smartgw.features.certificates.settings import CertificateFiles, CertsConfig
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
@@ -22,10 +22,10 @@ from smartgw.proxy.worker.topics import merge_into
 from smartgw.transport.downstream.certificates import ServerCertificates
 from smartgw.transport.downstream.https import HttpsServer
 from smartgw_certs.pending import PendingOrder
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
-    from smartgw.features.certificates.data.cache import SleepingCertificates
+    from smartgw.features.certificates.data.cache import CertificateCache
 
 _log = logging.getLogger(__name__)
 
@@ -36,16 +36,16 @@ class Https(Extension):
     def __init__(self, plane: LocalDataPlane) -> None:
         settings, proxy = plane.settings, plane.proxy
         self._files = settings.section(CertsConfig).files
-        self._followed = _read(self._files)
+        self._watched = _load_files(self._files)
         self._certificates = ServerCertificates(
             settings.base_domains[0],
             lambda name: proxy.router.snapshot.serves(name.encode()),
             _PROTOCOLS,
         )
-        self._ordered: SleepingCertificates | None = None
-        self._ordering: dict[str, PendingOrder] = {}
-        self._vault = partial(make_vault, settings)
-        self._use()
+        self._managed: CertificateCache | None = None
+        self._pending_orders: dict[str, PendingOrder] = {}
+        self._make_encryptor = partial(load_encryptor, settings)
+        self._apply_file_certificates()
         self._task: asyncio.Task[None] | None = None
         self._server = HttpsServer(plane.listeners.server, self._certificates)
         self._rules = HttpsRules(self._certificates.has_valid)
@@ -55,14 +55,14 @@ class Https(Extension):
 
     def start(self) -> None:
         """Start watching the certificate files."""
-        sys.unraisablehook = _unraisable
-        self._task = asyncio.create_task(self._follow(), name="certificates")
+        sys.unraisablehook = _unraisable_hook
+        self._task = asyncio.create_task(self._watch_files(), name="certificates")
 
     async def stop(self) -> None:
         """Stop watching the certificate files."""
-        await end(self._task)
-        if self._ordered is not None:
-            self._ordered.close()
+        await cancel_and_wait(self._task)
+        if self._managed is not None:
+            self._managed.close()
 
     def configure(self, settings: Settings) -> None:
         """Apply settings to new connections. A changed file list takes effect within a second."""
@@ -76,31 +76,31 @@ class Https(Extension):
     def serve_records(self, records: Path) -> None:
         """Serve the managed certificates stored in the given record file."""
         # Imported lazily, because it is not needed when all certificates come from files.
-        from smartgw.features.certificates.data.cache import SleepingCertificates
+        from smartgw.features.certificates.data.cache import CertificateCache
 
-        if self._ordered is None or self._ordered.path != records:
-            if self._ordered is not None:
-                self._ordered.close()
-            vault = self._vault()
-            assert vault is not None, "an encryption key must be configured"
-            self._ordered = SleepingCertificates(records, vault)
-            self._certificates.search(self._ordered.find)
+        if self._managed is None or self._managed.path != records:
+            if self._managed is not None:
+                self._managed.close()
+            encryptor = self._make_encryptor()
+            assert encryptor is not None, "an encryption key must be configured"
+            self._managed = CertificateCache(records, encryptor)
+            self._certificates.set_lookup(self._managed.find)
 
     def update_orders(self, changes: Mapping[str, PendingOrder | None]) -> None:
         """Answer the ACME challenges of changed orders. None removes an order."""
-        merge_into(self._ordering, changes)
-        self._rules.expect(self._ordering.values())
+        merge_into(self._pending_orders, changes)
+        self._rules.set_pending_orders(self._pending_orders.values())
 
-    def _use(self) -> None:
-        before, current = set(self._certificates.from_files), self._followed.current
-        self._certificates.replace(before - set(current), set(current) - before)
+    def _apply_file_certificates(self) -> None:
+        previous, current = set(self._certificates.from_files), self._watched.current
+        self._certificates.replace(previous - set(current), set(current) - previous)
         self._certificates.from_files = current
 
-    def faults(self) -> Iterator[PartFault]:
+    def faults(self) -> Iterator[Finding]:
         """Return the findings for the watched certificate files."""
-        return self._followed.faults()
+        return self._watched.faults()
 
-    async def _follow(self) -> None:
+    async def _watch_files(self) -> None:
         files = self._files
         while True:
             await asyncio.sleep(POLL_SECONDS)
@@ -108,15 +108,15 @@ class Https(Extension):
                 # Use a thread, because reading thousands of files would stall traffic.
                 if self._files != files:
                     files = self._files
-                    self._followed = await asyncio.to_thread(_read, files)
-                    self._use()
-                elif await asyncio.to_thread(self._followed.poll):
-                    self._use()
+                    self._watched = await asyncio.to_thread(_load_files, files)
+                    self._apply_file_certificates()
+                elif await asyncio.to_thread(self._watched.poll):
+                    self._apply_file_certificates()
             except Exception:  # keep watching after an unexpected error
                 _log.exception("failed to reload the certificate files")
 
 
-def _unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
+def _unraisable_hook(unraisable: "sys.UnraisableHookArgs") -> None:
     """Suppress the traceback that `ssl` prints for each SNI name with non-ASCII characters.
 
     The client still receives a TLS alert.
@@ -125,8 +125,8 @@ def _unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
         sys.__unraisablehook__(unraisable)
 
 
-def _read(files: Iterable[CertificateFiles]) -> FollowedCertificates:
-    return FollowedCertificates((each.certificate, each.key) for each in files)
+def _load_files(files: Iterable[CertificateFiles]) -> WatchedCertificates:
+    return WatchedCertificates((pair.certificate, pair.key) for pair in files)
 
 
 _PROTOCOLS = ("h2", "http/1.1")

@@ -15,7 +15,7 @@ from typing import Any, Final
 from smartgw.base.rights import Right
 from smartgw.control.api import models
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Call,
     Endpoints,
     Reply,
@@ -24,9 +24,9 @@ from smartgw.control.api.operations import (
     validated,
 )
 from smartgw.control.api.resources import name_taken, newer_version, no_state, not_stored
-from smartgw.control.api.responses import ApiError, BadBody, need, tenant_named, unknown
+from smartgw.control.api.responses import ApiError, BadBody, require_right, resolve_tenant, unknown
 from smartgw.control.context import Context
-from smartgw.control.health.events import named
+from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.api.rules import advice_for, read_body
 from smartgw.features.apps.queries import app_tenant, get_app, is_closed_app
 from smartgw.features.apps.records import App, app_fields, app_key, app_of_key, rules_key
@@ -46,7 +46,7 @@ from smartgw.features.changes.api.document import (
     RollbackWrite,
     ZoneFile,
     content_in,
-    key_named,
+    key_for_name,
     pointer_to,
     read_document,
 )
@@ -57,20 +57,20 @@ from smartgw.features.dns.records import head_key, is_inventory
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim, claim_of_key
 from smartgw.features.rollouts.api import RolloutsApi
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import (
     MAX_CHANGE,
     ChangeRefused,
     Committed,
     Conflict,
-    DurableState,
+    StateStore,
     NameTaken,
     StateUnavailable,
     authorship,
-    note_standing,
+    note_unchanged,
 )
 from smartgw.state.kinds import encode, kind_at, path_of
-from smartgw.state.service import reserved
+from smartgw.state.service import reserved_names
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw_hosts.protocol.ids import check_app_id
 
@@ -91,8 +91,8 @@ class ZoneResults:
         """Return an error that also names the zones that were stored before it occurred."""
         if not self.changed:
             return error
-        stored = ", ".join(one["record"] for one in self.changed)
-        return error.saying(f"{error.message} (already stored: {stored}; apply the change again)")
+        stored = ", ".join(item["record"] for item in self.changed)
+        return error.with_message(f"{error.message} (already stored: {stored}; apply the change again)")
 
 
 async def apply_zones(
@@ -122,9 +122,9 @@ async def apply_zones(
             else:
                 continue
         except ApiError as error:
-            located = error.saying(f"{name}: {error.message}")
+            located = error.with_message(f"{name}: {error.message}")
             if zone.pointer is not None:
-                located.members["pointer"] = zone.pointer
+                located.body_fields["pointer"] = zone.pointer
             raise (located if dry_run else results.explain(located)) from None
         if not reply.body["changed"]:
             continue
@@ -134,16 +134,16 @@ async def apply_zones(
             entry["before"] = _answers(reply.body, "before") if existed else None
             entry["after"] = None if zone.text is None else _answers(reply.body, "after")
         results.changed.append(entry)
-        results.advice += (f"{name}: {one['message']}" for one in reply.body["advice"])
+        results.advice += (f"{name}: {item['message']}" for item in reply.body["advice"])
     return results
 
 
 def _answers(result: Mapping[str, Any], when: str) -> dict[str, Any]:
     """Return the records of the DNS answers that change, by name and type."""
-    return {f"{one['name']} {one['type']}": one[when]["records"] for one in result["direct"]}
+    return {f"{item['name']} {item['type']}": item[when]["records"] for item in result["direct"]}
 
 
-async def authorize_names(call: Call, body: ChangeWrite, durable: DurableState) -> None:
+async def authorize_names(call: Call, body: ChangeWrite, durable: StateStore) -> None:
     """Raise ApiError if the record names alone show that the caller is not authorized.
 
     This is only an optimization. The parsed change is authorized again when it is stored.
@@ -151,18 +151,18 @@ async def authorize_names(call: Call, body: ChangeWrite, durable: DurableState) 
     if call.tenants is not None and len(body.apps) + len(body.rules) <= MAX_CHANGE:
         if body.enrollments or body.zones or body.tenants or body.plugins is not None:
             call.allow(None)
-        if _foreign_app(call, body, durable.desired) is not None:
+        if _foreign_app(call, body, durable.state) is not None:
             # It may have been registered at another gateway a moment ago.
             with contextlib.suppress(StateUnavailable):
-                await durable.look()
-            if (app_id := _foreign_app(call, body, durable.desired)) is not None:
+                await durable.sync()
+            if (app_id := _foreign_app(call, body, durable.state)) is not None:
                 raise unknown("app", app_id)
-    need(call.service.rights, Right.READ if body.dry_run else Right.WRITE)
+    require_right(call.service.rights, Right.READ if body.dry_run else Right.WRITE)
     if body.rollout is not None:
-        need(call.service.rights, Right.ROLLOUT)
+        require_right(call.service.rights, Right.ROLLOUT)
 
 
-def _foreign_app(call: Call, body: ChangeWrite, desired: Desired) -> str | None:
+def _foreign_app(call: Call, body: ChangeWrite, desired: ConfigState) -> str | None:
     """Return an app in the change that the caller neither owns nor is creating, or None."""
     for app_id in (*body.apps, *body.rules):
         try:
@@ -170,71 +170,71 @@ def _foreign_app(call: Call, body: ChangeWrite, desired: Desired) -> str | None:
         except ValueError:
             continue  # reported as an invalid name, without parsing the record
         is_new = app_id in body.apps and key not in desired.records
-        if not is_new and not call.sees(app_tenant(desired, app_id)):
+        if not is_new and not call.can_access(app_tenant(desired, app_id)):
             return app_id
     return None
 
 
-def authorize(call: Call, document: ChangeDocument, desired: Desired, *, dry_run: bool) -> None:
+def authorize(call: Call, document: ChangeDocument, desired: ConfigState, *, dry_run: bool) -> None:
     """Raise ApiError unless the change is authorized. Apps default to the caller's tenant."""
     # A dry run reveals current records but changes nothing, so it needs only read permission.
     rights, right = call.service.rights, Right.READ if dry_run else Right.WRITE
     if rights.tenants is None:
-        need(rights, right)
+        require_right(rights, right)
         return
     if document.zones:
         call.allow(None)
     apps = {
-        key: replace(app, tenant=tenant_named(rights, app.tenant))
-        for key, app in document.wanted.items()
+        key: replace(app, tenant=resolve_tenant(rights, app.tenant))
+        for key, app in document.contents.items()
         if isinstance(app, App)
     }
-    document.wanted.update(apps)
+    document.contents.update(apps)
     # Rejecting a move from a foreign app would reveal which app serves the domain.
     document.sources = {
         key: app_id
         for key, app_id in document.sources.items()
-        if call.sees(app_tenant(desired, app_id))
+        if call.can_access(app_tenant(desired, app_id))
     }
-    for key, content in [*document.wanted.items()]:
+    for key, content in [*document.contents.items()]:
         if not (app_id := _app_of(key)):
             call.allow(None)
-        elif not call.sees(app_tenant(desired, app_id)):
-            own = app_key(app_id)
-            is_new = own not in desired.records and (own in apps or own in document.invalid)
+        elif not call.can_access(app_tenant(desired, app_id)):
+            owner_key = app_key(app_id)
+            is_new = owner_key not in desired.records and (owner_key in apps or owner_key in document.invalid)
             if content is None and not is_new:
-                del document.wanted[key]  # deleting a missing record is not an error
+                del document.contents[key]  # deleting a missing record is not an error
             elif not is_new:
                 raise unknown("app", app_id)
-    need(rights, right)
+    require_right(rights, right)
 
 
-async def sees_past(
-    call: Call, past: Sequence[PastRecord], durable: DurableState, generation: int
+async def can_access_past_change(
+    call: Call, past: Sequence[PastRecord], durable: StateStore, generation: int
 ) -> bool:
     """Return whether the caller owned all records of a past change, and still does.
 
     Raises ChangeRefused or StateUnavailable.
     """
-    if call.sees(None):
+    if call.can_access(None):
         return True
-    app_ids = {_app_of(one.key) for one in past if not is_inventory(one.key)}
+    app_ids = {_app_of(item.key) for item in past if not is_inventory(item.key)}
     if not app_ids:
         return False
-    apps = [app for one in past for app in (one.before, one.after) if isinstance(app, App)]
+    apps = [app for item in past for app in (item.before, item.after) if isinstance(app, App)]
     # Rules don't record their tenant, and the app ID may have belonged to another tenant then.
     for app_id in app_ids - {app.app_id for app in apps}:
         if not app_id or (app := await past_app(durable, app_id, generation)) is None:
             return False
         apps.append(app)
-    apps += filter(None, map(partial(get_app, durable.desired), app_ids))
-    return all(call.sees(app.belongs_to) for app in apps)
+    apps += filter(None, map(partial(get_app, durable.state), app_ids))
+    return all(call.can_access(app.effective_tenant) for app in apps)
 
 
-def sees_record(call: Call, desired: Desired, key: str) -> bool:
+def can_access_record(call: Call, desired: ConfigState, key: str) -> bool:
     """Return whether the caller's token grants access to a record."""
     app_id = _app_of(key)
-    return call.sees(app_tenant(desired, app_id) if app_id else None)
+    return call.can_access(app_tenant(desired, app_id) if app_id else None)
 
 
 def _app_of(key: str) -> str:
@@ -242,18 +242,18 @@ def _app_of(key: str) -> str:
 
 
 MAX_BYTES: Final = 8 << 20
-_ZONES_STAY: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"
-_STORED = ResponseSpec(
+_ZONES_NOT_RESTORED: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"
+_STORED_RESPONSE = ResponseSpec(
     200, "The change was stored, had no effect, or passed a dry run.", AppliedChange
 )
-_REFUSED = ResponseSpec(
+_CONFLICT_RESPONSE = ResponseSpec(
     409, "The change conflicts with the current state. Nothing was stored.", models.Error
 )
-_AWAY = ResponseSpec(503, "The change cannot be stored now.", models.Error)
+_UNAVAILABLE_RESPONSE = ResponseSpec(503, "The change cannot be stored now.", models.Error)
 
 
 @dataclass(slots=True)
-class _Planned:
+class _ChangePlan:
     """A change, resolved against the state to which it is applied.
 
     Attributes:
@@ -273,7 +273,7 @@ class _Planned:
 class _Outcome:
     """A change that was stored or, in a dry run, validated."""
 
-    planned: _Planned
+    planned: _ChangePlan
     committed: Committed
     rollout: dict[str, Any] | None
 
@@ -288,19 +288,19 @@ class ApplyApi(Endpoints, tag="changes"):
         self._audit = gateway.audit
         self._deletions = deletions
         self._zones = zones
-        self._aside = TenantExecutor()
+        self._executor = TenantExecutor()
         self._rollouts = rollouts
         self._inventories = Inventories()
 
     @endpoint(
         "POST",
         "/api/v3/changes",
-        _STORED,
-        _REFUSED,
-        _AWAY,
+        _STORED_RESPONSE,
+        _CONFLICT_RESPONSE,
+        _UNAVAILABLE_RESPONSE,
         takes=("application/json", "application/toml"),
         most=MAX_BYTES,
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
         dry_runs=True,
     )
     async def apply_change(self, call: Call) -> Reply:
@@ -313,43 +313,43 @@ class ApplyApi(Endpoints, tag="changes"):
         none of them are stored. Zones are the exception: they are stored first, one at a time,
         after the whole change has been validated.
         """
-        _, body = await self._aside.run(call.tenants, read_body, call, _change_write)
+        _, body = await self._executor.run(call.tenants, read_body, call, _change_write)
         durable = self._durable()
         await authorize_names(call, body, durable)
-        document = await self._aside.run(
-            call.tenants, read_document, body, reserved(self._gateway.settings)
+        document = await self._executor.run(
+            call.tenants, read_document, body, reserved_names(self._gateway.settings)
         )
-        if body.prune or None in document.wanted.values():
-            await self._deletions.prepare(durable.desired)
+        if body.prune or None in document.contents.values():
+            await self._deletions.prepare(durable.state)
         resolve = partial(self._resolve, call, body, document)
         zones = ZoneResults()
-        if document.zones or (body.prune and call.sees(None)):
+        if document.zones or (body.prune and call.can_access(None)):
             # Zones cannot be part of the atomic write, so validate everything before storing them.
-            trial = await self._commit(call, body, resolve, dry_run=True)
-            files = trial.planned.document.zones
+            preview = await self._commit(call, body, resolve, dry_run=True)
+            files = preview.planned.document.zones
             zones = await apply_zones(self._zones, call, files, dry_run=True)
             if body.dry_run:
-                return await self._answer(call, "change.apply", trial, zones, dry_run=True)
+                return await self._respond(call, "change.apply", preview, zones, dry_run=True)
             zones = await apply_zones(self._zones, call, files, dry_run=False)
         try:
             outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
-        except ChangeRefused as refused:
+        except ChangeRefused as rejection:
             if not zones.changed:
                 raise
-            error = ApiError(refused.status, refused.reason, str(refused), more=refused.more)
+            error = ApiError(rejection.status, rejection.reason, str(rejection), extra_fields=rejection.extra_fields)
             raise zones.explain(error) from None
         except ApiError as error:
             raise zones.explain(error) from None
-        return await self._answer(call, "change.apply", outcome, zones, dry_run=body.dry_run)
+        return await self._respond(call, "change.apply", outcome, zones, dry_run=body.dry_run)
 
     def _resolve(
-        self, call: Call, body: ChangeWrite, document: ChangeDocument, desired: Desired
-    ) -> _Planned:
+        self, call: Call, body: ChangeWrite, document: ChangeDocument, desired: ConfigState
+    ) -> _ChangePlan:
         """Authorize a document, then add the records to prune and the manager assignments."""
         authorize(call, document, desired, dry_run=body.dry_run)
         is_rollout = body.rollout is not None
-        if body.manager is None or document.faults:
-            return _Planned(
+        if body.manager is None or document.errors:
+            return _ChangePlan(
                 document, assignments_for_apply(document, desired, manager=None, rollout=is_rollout)
             )
         tenants = None if call.tenants is None else tuple(sorted(call.tenants))
@@ -358,7 +358,7 @@ class ApplyApi(Endpoints, tag="changes"):
         managed = {
             key
             for key in inventories.keys_of(manager)
-            if is_live(desired.record(key)) and sees_record(call, desired, key)
+            if is_live(desired.record(key)) and can_access_record(call, desired, key)
         }
         orphans = find_orphans(document, managed, manager, guard=body.prune and not body.force)
         if body.prune:
@@ -372,16 +372,16 @@ class ApplyApi(Endpoints, tag="changes"):
         # nothing.
         if any(inventories.manager_of(key) != new for key, new in assignments.items()):
             assignments = dict.fromkeys(stale_keys(desired, inventories, manager)) | assignments
-        return _Planned(document, assignments, orphans, advice)
+        return _ChangePlan(document, assignments, orphans, advice)
 
     @endpoint(
         "POST",
         "/api/v3/rollbacks",
-        _STORED,
+        _STORED_RESPONSE,
         ResponseSpec(404, "The change is not in the history.", models.Error),
-        _REFUSED,
-        _AWAY,
-        about=About.TENANTS,
+        _CONFLICT_RESPONSE,
+        _UNAVAILABLE_RESPONSE,
+        about=OperationScope.TENANTS,
         dry_runs=True,
     )
     async def roll_back(self, call: Call, body: RollbackWrite) -> Reply:
@@ -392,42 +392,42 @@ class ApplyApi(Endpoints, tag="changes"):
         """
         try:
             past = await past_change(self._durable(), body.generation)
-            if past and not await sees_past(call, past, self._durable(), body.generation):
+            if past and not await can_access_past_change(call, past, self._durable(), body.generation):
                 past = None
         except StateUnavailable as error:
             raise not_stored(error) from None
         except ChangeRefused:
-            if call.sees(None):
+            if call.can_access(None):
                 raise
             past = None  # ownership cannot be verified
         if past is None:
             message = f"generation {body.generation} is not in the change history"
             raise ApiError(404, "unknown_change", message, pointer="/generation")
-        records = [one for one in past if not is_inventory(one.key)]
+        records = [item for item in past if not is_inventory(item.key)]
         document = ChangeDocument(
-            wanted={one.key: one.before if is_live(one.before) else None for one in records},
-            undone={one.key: one.after for one in records},
+            contents={item.key: item.before if is_live(item.before) else None for item in records},
+            undone={item.key: item.after for item in records},
             sources=_sources_for_rollback(records),
         )
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
-        if None in document.wanted.values():
-            await self._deletions.prepare(self._durable().desired)
+        if None in document.contents.values():
+            await self._deletions.prepare(self._durable().state)
 
-        def resolve(desired: Desired) -> _Planned:
+        def resolve(desired: ConfigState) -> _ChangePlan:
             authorize(call, document, desired, dry_run=body.dry_run)
-            _check_since(desired, () if body.force else records)
+            _check_not_modified(desired, () if body.force else records)
             inventories = self._inventories.at(desired)
             assignments = assignments_for_rollback(
-                past, inventories, partial(sees_record, call, desired)
+                past, inventories, partial(can_access_record, call, desired)
             )
             if body.rollout is not None:  # the records stay until the rollout is complete
-                deleted = {key for key, content in document.wanted.items() if content is None}
-                assignments = {key: one for key, one in assignments.items() if key not in deleted}
-            warn = call.sees(None) and may_have_changed_zones(past, inventories)
-            return _Planned(document, assignments, advice=[_ZONES_STAY] if warn else [])
+                deleted = {key for key, content in document.contents.items() if content is None}
+                assignments = {key: item for key, item in assignments.items() if key not in deleted}
+            warn = call.can_access(None) and may_have_changed_zones(past, inventories)
+            return _ChangePlan(document, assignments, advice=[_ZONES_NOT_RESTORED] if warn else [])
 
         outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
-        return await self._answer(
+        return await self._respond(
             call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
 
@@ -435,33 +435,33 @@ class ApplyApi(Endpoints, tag="changes"):
         self,
         call: Call,
         body: ChangeWrite | RollbackWrite,
-        resolve: Callable[[Desired], _Planned],
+        resolve: Callable[[ConfigState], _ChangePlan],
         *,
         dry_run: bool,
     ) -> _Outcome:
         """Store the change that `resolve` returns for the current state. Raises ApiError."""
         durable = self._durable()
-        planned = _Planned(ChangeDocument(), {})
+        planned = _ChangePlan(ChangeDocument(), {})
 
         is_full = False
 
-        def inventories(desired: Desired) -> StateChange:
+        def inventories(desired: ConfigState) -> StateChange:
             return self._inventories.at(desired).assign(planned.assignments)
 
-        def plan(desired: Desired) -> StateChange:
+        def plan(desired: ConfigState) -> StateChange:
             nonlocal planned, is_full
             planned = resolve(desired)
             change = planned.document.plan(desired)
             change = {**change, **self._deletions.released_claims(desired, change)}
             self._deletions.check(desired, change)
             # Inventories first, because a change is named after its last record.
-            whole = desired.differing({**inventories(desired), **change})
-            is_full = len(whole) > MAX_CHANGE
-            return change if is_full else whole
+            full_change = desired.effective_change({**inventories(desired), **change})
+            is_full = len(full_change) > MAX_CHANGE
+            return change if is_full else full_change
 
-        if (by := authorship()) is not None:
-            by.note = body.note
-            by.assigns_managers = True
+        if (author := authorship()) is not None:
+            author.note = body.note
+            author.assigns_managers = True
         try:
             if body.rollout is None:
                 committed = await durable.commit(plan, dry_run=dry_run)
@@ -474,43 +474,43 @@ class ApplyApi(Endpoints, tag="changes"):
                 # The inventories did not fit in the batch. The new records are unmanaged until this
                 # write completes.
                 await durable.commit(inventories)
-                if by is not None:
-                    by.generation = committed.generation
+                if author is not None:
+                    author.generation = committed.generation
         except NameTaken as error:
-            pointer = _claimant(planned.document, error)
-            raise name_taken(call, durable.desired, error, pointer) from None
+            pointer = _conflict_pointer(planned.document, error)
+            raise name_taken(call, durable.state, error, pointer) from None
         except Conflict:
             raise newer_version("a record of the change") from None
         except StateUnavailable as error:
             raise not_stored(error) from None
         finally:
-            if by is not None:
-                by.assigns_managers = False
+            if author is not None:
+                author.assigns_managers = False
         return _Outcome(planned, committed, rollout)
 
-    async def _answer(
+    async def _respond(
         self, call: Call, action: str, outcome: _Outcome, zones: ZoneResults, *, dry_run: bool
     ) -> Reply:
         """Write a change to the audit log and build the API response."""
         document = outcome.planned.document
         committed = outcome.committed
         rollout = outcome.rollout
-        changed = await self._aside.run(call.tenants, _changed, document, committed, dry_run)
-        note_standing(committed.before, document.wanted.keys() - committed.change.keys())
-        advice = [*outcome.planned.advice, *_opened(committed), *zones.advice]
+        changed = await self._executor.run(call.tenants, _changed_records, document, committed, dry_run)
+        note_unchanged(committed.before, document.contents.keys() - committed.change.keys())
+        advice = [*outcome.planned.advice, *_exposure_warnings(committed), *zones.advice]
         if not dry_run:
             advice += self._verify_domains(committed)
         if changed and not dry_run:
             action = action if rollout is None else "rollout.create"
-            await self._audit.note_all(call.service, call.request_id, action, changed)
-            changed = [{"record": one["record"], "action": one["action"]} for one in changed]
+            await self._audit.record_all(call.service, call.request_id, action, changed)
+            changed = [{"record": item["record"], "action": item["action"]} for item in changed]
         elif committed.change and not dry_run:
             await self._audit_managers(call, outcome)
         if zones.changed and not dry_run:
-            advice.append(_ZONES_STAY)
-        advice += await self._aside.run(call.tenants, self._advice, document)
+            advice.append(_ZONES_NOT_RESTORED)
+        advice += await self._executor.run(call.tenants, self._advice, document)
         if rollout is not None:
-            advice += self._rollouts.at_once(committed)
+            advice += self._rollouts.immediate_warnings(committed)
             if rollout["waves"] == 1 and rollout["strategy"]["strategy"] != "immediate":
                 advice.append(
                     "this rollout has a single wave, so the change is not tested on any traffic "
@@ -521,7 +521,7 @@ class ApplyApi(Endpoints, tag="changes"):
             {
                 "generation": committed.generation,
                 "changed": changed,
-                "unchanged": len(document.keys() - {key_named(one["record"]) for one in changed}),
+                "unchanged": len(document.keys() - {key_for_name(item["record"]) for item in changed}),
                 "orphaned": [*map(path_of, outcome.planned.orphans)],
                 "advice": advice,
                 "dry_run": dry_run,
@@ -537,7 +537,7 @@ class ApplyApi(Endpoints, tag="changes"):
             for key, new in outcome.planned.assignments.items()
             if (old := inventories.manager_of(key)) != new
         ]
-        await self._audit.note_all(call.service, call.request_id, "change.manager", records)
+        await self._audit.record_all(call.service, call.request_id, "change.manager", records)
 
     def _verify_domains(self, committed: Committed) -> list[str]:
         """Schedule checks of the domains that a change has claimed, and return the next steps."""
@@ -545,7 +545,7 @@ class ApplyApi(Endpoints, tag="changes"):
         for key, claim in committed.change.items():
             if isinstance(claim, DomainClaim) and is_live(claim) and not claim.served:
                 if (watcher := self._gateway.feature(DomainsFeature).watcher()) is not None:
-                    watcher.hurry(key)
+                    watcher.check_soon(key)
                 advice.append(
                     f"{path_of(key)} is not served until it is verified; for the DNS records to "
                     f"add, run: smartgw domains show {shlex.quote(claim.domain)}"
@@ -559,8 +559,8 @@ class ApplyApi(Endpoints, tag="changes"):
             for advice in advice_for(app_id, rules, self._gateway.settings.plugins.dir)
         ]
 
-    def _durable(self) -> DurableState:
-        if (durable := self._gateway.durable) is None:
+    def _durable(self) -> StateStore:
+        if (durable := self._gateway.store) is None:
             raise no_state()
         return durable
 
@@ -575,14 +575,14 @@ def _change_write(value: object) -> ChangeWrite:
 def _sources_for_rollback(past: Sequence[PastRecord]) -> dict[str, str]:
     """Return the apps to which a change moved domains, by the key of the claim to restore."""
     holders = {
-        one.after.domain: one.after.app_id
-        for one in past
-        if isinstance(one.after, DomainClaim) and one.after.served
+        item.after.domain: item.after.app_id
+        for item in past
+        if isinstance(item.after, DomainClaim) and item.after.served
     }
     return {
-        one.key: holders[one.before.domain]
-        for one in past
-        if isinstance(one.before, DomainClaim) and one.before.domain in holders
+        item.key: holders[item.before.domain]
+        for item in past
+        if isinstance(item.before, DomainClaim) and item.before.domain in holders
     }
 
 
@@ -593,30 +593,30 @@ def _declared(content: Content) -> object:
     return content
 
 
-def _check_since(desired: Desired, past: Sequence[PastRecord]) -> None:
+def _check_not_modified(desired: ConfigState, past: Sequence[PastRecord]) -> None:
     """Raise ApiError if a rollback would undo later changes too."""
-    since = [
-        path_of(one.key)
-        for one in past
-        if _declared(content_in(desired, one.key)) not in map(_declared, (one.after, one.before))
+    modified = [
+        path_of(item.key)
+        for item in past
+        if _declared(content_in(desired, item.key)) not in map(_declared, (item.after, item.before))
     ]
-    if since:
+    if modified:
         message = (
-            f"records changed since then: {named(since)}; a forced rollback also undoes those "
+            f"records changed since then: {summarize_names(modified)}; a forced rollback also undoes those "
             "changes"
         )
-        raise ApiError(409, "changed_since", message, more={"records": since})
+        raise ApiError(409, "changed_since", message, extra_fields={"records": modified})
 
 
-def _claimant(document: ChangeDocument, error: NameTaken) -> str:
+def _conflict_pointer(document: ChangeDocument, error: NameTaken) -> str:
     """Return the JSON pointer to the app name that caused a conflict."""
-    for key, app in document.wanted.items():
+    for key, app in document.contents.items():
         if isinstance(app, App) and app.app_id != error.holder and error.name in app.claims:
             return pointer_to(key) + ("/hostnames" if error.name in app.hostnames else "/label")
     return ""
 
 
-def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> list[dict[str, Any]]:
+def _changed_records(document: ChangeDocument, committed: Committed, in_full: bool) -> list[dict[str, Any]]:
     """Return each changed record as a `ChangedRecord`. Rules are a digest unless `in_full`."""
     before = committed.before
     # A domain that moves is also released by its former app.
@@ -631,19 +631,19 @@ def _changed(document: ChangeDocument, committed: Committed, whole: bool) -> lis
             "action": _action(
                 key in before.unreadable or is_live(before.record(key)), content is not None
             ),
-            "before": _shown(content_in(before, key), whole),
-            "after": _shown(
-                content if isinstance(content, bytes) else committed.change[key], whole
+            "before": _display_value(content_in(before, key), in_full),
+            "after": _display_value(
+                content if isinstance(content, bytes) else committed.change[key], in_full
             ),
         }
-        for key, content in (document.wanted | moved).items()
+        for key, content in (document.contents | moved).items()
         if key in committed.change
     ]
 
 
-def _opened(committed: Committed) -> Iterator[str]:
+def _exposure_warnings(committed: Committed) -> Iterator[str]:
     """Yield a warning for each protected app that a change opens, possibly by accident."""
-    after = cache(lambda: committed.before.after(committed.change)[0])
+    after = cache(lambda: committed.before.with_change(committed.change)[0])
     for key, app in committed.change.items():
         before = committed.before.record(key)
         if not isinstance(before, App) or not isinstance(app, App):
@@ -654,22 +654,22 @@ def _opened(committed: Committed) -> Iterator[str]:
             )
 
 
-def _action(was: bool, stays: bool) -> str:
-    if not stays:
+def _action(existed: bool, exists: bool) -> str:
+    if not exists:
         return "delete"
-    return "replace" if was else "create"
+    return "replace" if existed else "create"
 
 
-def _shown(content: Content, whole: bool) -> Any:
+def _display_value(content: Content, in_full: bool) -> Any:
     if not content:
         return None
     if isinstance(content, DomainClaim):
         return _declared(content)
     if isinstance(content, bytes):
         # Plugins may have secrets.
-        return json.loads(content) if whole else {"digest": sha256(content).hexdigest()[:16]}
+        return json.loads(content) if in_full else {"digest": sha256(content).hexdigest()[:16]}
     if isinstance(content, App):
         return app_fields(content)
-    members = json.loads(encode(content))
-    del members["v"]
-    return members
+    fields = json.loads(encode(content))
+    del fields["v"]
+    return fields

@@ -8,8 +8,8 @@ from typing import Final
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.control.health.events import named
-from smartgw.features.apps.queries import apps_named, get_app, is_catalog_only
+from smartgw.control.health.events import summarize_names
+from smartgw.features.apps.queries import referenced_apps, get_app, is_catalog_only
 from smartgw.features.apps.records import app_key, app_of_key
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord
@@ -23,15 +23,15 @@ from smartgw.features.changes.managers import (
 )
 from smartgw.features.dns.records import is_inventory, origin_of_key
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.rollouts.records import under_way
-from smartgw.routing.access_policy import OPEN
-from smartgw.state.desired import Desired, StateChange
+from smartgw.features.rollouts.records import active_rollouts
+from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
-from smartgw.state.kinds import path_of, subject_of
+from smartgw.state.kinds import path_of, describe_key
 
-_SMALL_PRUNE: Final = 10
+_SAFE_PRUNE_COUNT: Final = 10
 """This many records can be pruned even if they are the majority of a manager's records."""
-_CLEANED_PEERS: Final = 10
+_MAX_INVENTORY_CLEANUPS: Final = 10
 """The maximum number of obsolete inventories that one change deletes."""
 
 
@@ -51,11 +51,11 @@ def find_orphans(
     """
     mentioned = document.keys()
     orphans = sorted((key for key in managed if key not in mentioned), key=path_of)
-    kept = len(document.written_keys().intersection(managed))
-    if guard and orphans and (not kept or len(orphans) > max(kept, _SMALL_PRUNE)):
+    retained_count = len(document.written_keys().intersection(managed))
+    if guard and orphans and (not retained_count or len(orphans) > max(retained_count, _SAFE_PRUNE_COUNT)):
         message = (
             f"Pruning would delete {len(orphans):,} of the {len(managed):,} records of manager "
-            f'"{manager.name}": {named(map(path_of, orphans))}. Check that you passed the right '
+            f'"{manager.name}": {summarize_names(map(path_of, orphans))}. Check that you passed the right '
             "files. If you did, repeat the command with --force."
         )
         raise ChangeRefused("unsafe_prune", message)
@@ -63,14 +63,14 @@ def find_orphans(
 
 
 def assignments_for_apply(
-    document: ChangeDocument, desired: Desired, manager: Manager | None, *, rollout: bool
+    document: ChangeDocument, desired: ConfigState, manager: Manager | None, *, rollout: bool
 ) -> dict[str, Manager | None]:
     """Return the managers that a document's records have once it is applied."""
     assignments: dict[str, Manager | None] = {}
     if not rollout:  # a rollout deletes its records later, or never
-        assignments |= {key: None for key, content in document.wanted.items() if content is None}
+        assignments |= {key: None for key, content in document.contents.items() if content is None}
     if manager is None:
-        return assignments | dict.fromkeys(created_keys(desired, document.wanted))
+        return assignments | dict.fromkeys(created_keys(desired, document.contents))
     return assignments | dict.fromkeys(document.written_keys(), manager)
 
 
@@ -97,29 +97,29 @@ def assignments_for_rollback(
 
 def may_have_changed_zones(past: Sequence[PastRecord], inventories: Inventories) -> bool:
     """Return whether zones may have been applied with a past change, which does not list them."""
-    lists = (one for one in past if is_inventory(one.key))
-    keys = {key for one in lists for key in read_inventory(one.before) | read_inventory(one.after)}
-    for manager in {inventories.manager_of(one.key) for one in past}:
+    inventory_records = (record for record in past if is_inventory(record.key))
+    keys = {key for record in inventory_records for key in read_inventory(record.before) | read_inventory(record.after)}
+    for manager in {inventories.manager_of(record.key) for record in past}:
         if manager is not None:
             keys |= inventories.keys_of(manager)
     return any(origin_of_key(key) is not None for key in keys)
 
 
-def stale_keys(desired: Desired, inventories: Inventories, manager: Manager) -> Iterator[str]:
+def stale_keys(desired: ConfigState, inventories: Inventories, manager: Manager) -> Iterator[str]:
     """Yield the keys of deleted records, which are removed to keep inventories bounded."""
-    pinned = {key for _, rollout in under_way(desired) for key in rollout.change}
+    pinned = {key for _, rollout in active_rollouts(desired) for key in rollout.change}
 
     def is_stale(key: str) -> bool:
         return key not in pinned and not is_live(desired.record(key))
 
     yield from filter(is_stale, inventories.keys_of(manager))
     peers = map(inventories.keys_of, inventories.peers_of(manager))
-    for keys in islice((keys for keys in peers if all(map(is_stale, keys))), _CLEANED_PEERS):
+    for keys in islice((keys for keys in peers if all(map(is_stale, keys))), _MAX_INVENTORY_CLEANUPS):
         yield from keys
 
 
 def takeover_advice(
-    desired: Desired, inventories: Inventories, assignments: Assignments, manager: Manager
+    desired: ConfigState, inventories: Inventories, assignments: Assignments, manager: Manager
 ) -> list[str]:
     """Return a line for each other manager from which a change takes records."""
     taken: dict[str, list[str]] = {}
@@ -129,13 +129,13 @@ def takeover_advice(
             source = f'manager "{old.name}"' if old.tenants == new.tenants else "another manager"
             taken.setdefault(source, []).append(path_of(key))
     return [
-        f'manager "{manager.name}" takes over from {source}: {named(names)}'
+        f'manager "{manager.name}" takes over from {source}: {summarize_names(names)}'
         for source, names in sorted(taken.items())
     ]
 
 
-_SHOWN: Final = 5
-_LISTED: Final = 1_000
+_MAX_USES_IN_MESSAGE: Final = 5
+_MAX_USES_IN_DETAILS: Final = 1_000
 
 
 class Deletions:
@@ -144,20 +144,20 @@ class Deletions:
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._references = References()
-        self._indexed: asyncio.Task[None] | None = None
+        self._index_task: asyncio.Task[None] | None = None
 
-    async def prepare(self, desired: Desired) -> None:
+    async def prepare(self, desired: ConfigState) -> None:
         """Build the reference index in a thread. Only the first call does any work."""
-        if self._indexed is None:
-            indexing = BackgroundExecutor().run(self._references.follow, desired)
-            self._indexed = asyncio.create_task(indexing, name="references")
-        await asyncio.shield(self._indexed)
+        if self._index_task is None:
+            indexing = BackgroundExecutor().run(self._references.update, desired)
+            self._index_task = asyncio.create_task(indexing, name="references")
+        await asyncio.shield(self._index_task)
 
-    def check(self, desired: Desired, change: StateChange) -> None:
+    def check(self, desired: ConfigState, change: StateChange) -> None:
         """Raise ApiError if a change deletes an app that is in use or would become public."""
-        deleted = (key for key, record in desired.differing(change).items() if record is None)
+        deleted = (key for key, record in desired.effective_change(change).items() if record is None)
         if app_ids := [*filter(None, map(app_of_key, deleted))]:
-            _refuse(self._references.to(desired.after(change)[0], app_ids))
+            _reject_if_in_use(self._references.referrers_of(desired.with_change(change)[0], app_ids))
             for app_id in app_ids:
                 self._check_closed(desired, app_id)
                 if is_catalog_only(desired, app_id) and self._is_announced(app_id):
@@ -167,7 +167,7 @@ class Deletions:
                     )
                     raise ApiError(409, "would_expose_app", message)
 
-    def released_claims(self, desired: Desired, change: StateChange) -> StateChange:
+    def released_claims(self, desired: ConfigState, change: StateChange) -> StateChange:
         """Return deletions for the released domain claims of the apps that a change deletes.
 
         Otherwise, their tokens could verify a domain for a later app with the same ID.
@@ -175,30 +175,30 @@ class Deletions:
         deleted = (key for key, record in change.items() if record is None)
         if not (app_ids := [*filter(None, map(app_of_key, deleted))]):
             return {}
-        after, _ = desired.after(change)
-        pointing = self._references.to(after, app_ids).values()
-        return {key: None for keys in pointing for key in keys if not is_live(after.record(key))}
+        after, _ = desired.with_change(change)
+        referrers = self._references.referrers_of(after, app_ids).values()
+        return {key: None for keys in referrers for key in keys if not is_live(after.record(key))}
 
     async def check_app(self, app_id: str) -> None:
         """Raise ApiError unless an app may be deleted together with its own rules and domains."""
-        durable = self._gateway.durable
+        durable = self._gateway.store
         assert durable is not None, "an app cannot exist without a state store"
-        await self.prepare(durable.desired)
-        desired = durable.desired
+        await self.prepare(durable.state)
+        desired = durable.state
         self._check_closed(desired, app_id)
-        own = f".{app_id.encode().hex()}"
-        pointing = self._references.to(desired, (app_id,)).get(app_id, ())
-        if others := [key for key in pointing if not key.endswith(own)]:
-            _refuse({app_id: others})
+        own_suffix = f".{app_id.encode().hex()}"
+        referrers = self._references.referrers_of(desired, (app_id,)).get(app_id, ())
+        if others := [key for key in referrers if not key.endswith(own_suffix)]:
+            _reject_if_in_use({app_id: others})
         # The app's domains are deleted first, so check now that the app itself can be deleted.
         for check in durable.checks:
-            check(desired, desired.differing(dict.fromkeys((app_key(app_id), *pointing))))
+            check(desired, desired.effective_change(dict.fromkeys((app_key(app_id), *referrers))))
 
-    def _check_closed(self, desired: Desired, app_id: str) -> None:
+    def _check_closed(self, desired: ConfigState, app_id: str) -> None:
         app = get_app(desired, app_id)
         # An app with an unreadable record is also treated as protected.
         guarded = app is None and app_key(app_id) in desired.records and self._is_announced(app_id)
-        closed = guarded or (app is not None and (app.terms or OPEN).closed)
+        closed = guarded or (app is not None and (app.access or OPEN_ACCESS).closed)
         if closed and self._gateway.settings.apps == "announced":
             message = (
                 f"deleting app {app_id} would open it to everyone; retire it instead, or first "
@@ -214,38 +214,38 @@ class Deletions:
         )
 
 
-def _refuse(pointing: Mapping[str, Sequence[str]]) -> None:
-    uses = [(app_id, subject_of(key)) for app_id, keys in pointing.items() for key in keys]
+def _reject_if_in_use(referrers: Mapping[str, Sequence[str]]) -> None:
+    uses = [(app_id, describe_key(key)) for app_id, keys in referrers.items() for key in keys]
     if uses:
-        told = "; ".join(f"app {app_id} is needed by {user}" for app_id, user in uses[:_SHOWN])
-        more = f"; and {len(uses) - _SHOWN} more" if len(uses) > _SHOWN else ""
-        listed = [{"app_id": app_id, "by": user} for app_id, user in uses[:_LISTED]]
-        message = f"{told}{more}; delete or update those records too"
-        raise ApiError(409, "in_use", message, more={"uses": listed})
+        summary = "; ".join(f"app {app_id} is needed by {user}" for app_id, user in uses[:_MAX_USES_IN_MESSAGE])
+        more = f"; and {len(uses) - _MAX_USES_IN_MESSAGE} more" if len(uses) > _MAX_USES_IN_MESSAGE else ""
+        listed = [{"app_id": app_id, "by": user} for app_id, user in uses[:_MAX_USES_IN_DETAILS]]
+        message = f"{summary}{more}; delete or update those records too"
+        raise ApiError(409, "in_use", message, extra_fields={"uses": listed})
 
 
 class References:
     """A reverse index from each app to the records that reference it, updated incrementally."""
 
     def __init__(self) -> None:
-        self._desired = Desired()
-        self._named: dict[str, frozenset[str]] = {}
-        self._pointing: dict[str, set[str]] = {}
+        self._desired = ConfigState()
+        self._referenced_apps: dict[str, frozenset[str]] = {}
+        self._referrers: dict[str, set[str]] = {}
 
-    def follow(self, desired: Desired) -> None:
+    def update(self, desired: ConfigState) -> None:
         """Update the index to the given state. The first call is O(n)."""
-        for key in desired.records.differing(self._desired.records):
-            for app_id in self._named.pop(key, ()):
-                self._pointing[app_id].discard(key)
-                if not self._pointing[app_id]:
-                    del self._pointing[app_id]
-            if named := apps_named(desired, key):
-                self._named[key] = named
-                for app_id in named:
-                    self._pointing.setdefault(app_id, set()).add(key)
+        for key in desired.records.changed_keys(self._desired.records):
+            for app_id in self._referenced_apps.pop(key, ()):
+                self._referrers[app_id].discard(key)
+                if not self._referrers[app_id]:
+                    del self._referrers[app_id]
+            if app_ids := referenced_apps(desired, key):
+                self._referenced_apps[key] = app_ids
+                for app_id in app_ids:
+                    self._referrers.setdefault(app_id, set()).add(key)
         self._desired = desired
 
-    def to(self, desired: Desired, app_ids: Iterable[str]) -> dict[str, list[str]]:
+    def referrers_of(self, desired: ConfigState, app_ids: Iterable[str]) -> dict[str, list[str]]:
         """Return the keys of the records that reference each of the given apps, if any."""
-        self.follow(desired)
-        return {app: sorted(self._pointing[app]) for app in app_ids if app in self._pointing}
+        self.update(desired)
+        return {app: sorted(self._referrers[app]) for app in app_ids if app in self._referrers}

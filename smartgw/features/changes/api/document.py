@@ -17,11 +17,11 @@ from pydantic import Field
 
 from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.base.reserved_names import Reserved
-from smartgw.control.api.models import Model, judged
+from smartgw.control.api.models import Model, checked_by
 from smartgw.control.api.operations import json_pointer, validated
-from smartgw.control.api.responses import BadBody, Fault
+from smartgw.control.api.responses import BadBody, BodyError
 from smartgw.features.apps.api.apps import AppWrite, app_of
-from smartgw.features.apps.api.rules import canonical
+from smartgw.features.apps.api.rules import canonical_json
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
 from smartgw.features.apps.records import (
     PLATFORM,
@@ -29,8 +29,8 @@ from smartgw.features.apps.records import (
     RulesHead,
     RulesPart,
     app_key,
-    cut,
-    ruled_app,
+    split_rules,
+    app_of_rules_key,
     rules_key,
     rules_part_key,
     upstream_apps,
@@ -52,7 +52,7 @@ from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused
-from smartgw.state.desired import Desired, StateChange
+from smartgw.state.desired import ConfigState, StateChange
 from smartgw.state.interface import MAX_CHANGE
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, path_of
 from smartgw_dns.zones.records import absolute, read_name
@@ -99,7 +99,7 @@ class ChangeWrite(Model):
         description="Zones, keyed by name. Each has `text`, the zone file.",
     )
     tenants: dict[str, Any] = Field(default={}, examples=[{}], description="Tenants, keyed by ID.")
-    manager: Annotated[str, Field(min_length=1, max_length=255), judged(_check_manager)] | None = (
+    manager: Annotated[str, Field(min_length=1, max_length=255), checked_by(_check_manager)] | None = (
         Field(
             default=None,
             examples=["platform"],
@@ -173,7 +173,7 @@ class AppliedChange(Model):
 
 
 PLUGINS: Final = "plugins"
-_NAMES: Final = (
+_INVALID_NAME_MESSAGE: Final = (
     "must be apps/APP, rules/APP, enrollments/CLUSTER/HOST, domains/APP/DOMAIN, zones/ZONE, "
     "tenants/TENANT or plugins"
 )
@@ -215,9 +215,9 @@ class ChangeDocument:
             later changes to state and access.
     """
 
-    wanted: dict[str, Content] = field(default_factory=dict)
+    contents: dict[str, Content] = field(default_factory=dict)
     rules: dict[str, Rules] = field(default_factory=dict)
-    faults: list[Fault] = field(default_factory=list)
+    errors: list[BodyError] = field(default_factory=list)
     invalid: set[str] = field(default_factory=set)
     stateless: set[str] = field(default_factory=set)
     undone: dict[str, Content] = field(default_factory=dict)
@@ -226,102 +226,102 @@ class ChangeDocument:
 
     def keys(self) -> set[str]:
         """Return the keys of all records that the document writes or deletes."""
-        return {*self.wanted, *self.invalid, *map(head_key, self.zones)}
+        return {*self.contents, *self.invalid, *map(head_key, self.zones)}
 
     def written_keys(self) -> set[str]:
         """Return the keys of the records that the document writes."""
         zones = (head_key(origin) for origin, zone in self.zones.items() if zone.text is not None)
-        return {*zones, *(key for key, content in self.wanted.items() if content is not None)}
+        return {*zones, *(key for key, content in self.contents.items() if content is not None)}
 
     def without(self, keys: Iterable[str]) -> "ChangeDocument":
         """Return a copy that also deletes the given records."""
-        copy = replace(self, wanted=dict(self.wanted), zones=dict(self.zones))
+        copy = replace(self, contents=dict(self.contents), zones=dict(self.zones))
         for key in keys:
             if (origin := origin_of_key(key)) is None:
-                copy.wanted[key] = None
+                copy.contents[key] = None
             else:
                 copy.zones[origin] = ZoneFile(None)
         return copy
 
-    def plan(self, desired: Desired) -> StateChange:
+    def plan(self, desired: ConfigState) -> StateChange:
         """Return the records to write. Raises BadBody with all validation errors."""
-        if faults := [*self.faults, *self._dangling(desired)]:
-            raise BadBody(*faults, most=MAX_CHANGE)
+        if errors := [*self.errors, *self._dangling_references(desired)]:
+            raise BadBody(*errors, limit=MAX_CHANGE)
         change: dict[str, Record | None] = {}
         # Order deletions first, so that the generation equals the revision of a live record.
-        for key, content in sorted(self.wanted.items(), key=lambda pair: pair[1] is not None):
+        for key, content in sorted(self.contents.items(), key=lambda pair: pair[1] is not None):
             if claim_of_key(key) is not None:
                 change |= self._claims(desired, key, content)
-            elif (app_id := ruled_app(key)) is None:
+            elif (app_id := app_of_rules_key(key)) is None:
                 assert not isinstance(content, bytes)
-                change[key] = self._with_present_facts(key, content, desired.record(key))
+                change[key] = self._preserve_current_state(key, content, desired.record(key))
             elif content != get_rules(desired, app_id):
                 assert isinstance(content, bytes | None)
                 change |= _rules_records(desired, app_id, content)
         return change
 
-    def _claims(self, desired: Desired, key: str, wanted: Content) -> StateChange:
+    def _claims(self, desired: ConfigState, key: str, requested: Content) -> StateChange:
         """Return the claims to write. Only the app and `mapped` are taken from `requested`."""
         before = desired.get(key, DomainClaim)
-        if not isinstance(wanted, DomainClaim):
+        if not isinstance(requested, DomainClaim):
             return {key: None if before is None else released_claim(before)}
-        domain = wanted.domain
+        domain = requested.domain
         source = self.sources.get(key)
-        if source is not None and name_holder(desired, domain) == source != wanted.app_id:
-            claim, gone = moved_claims(desired, domain, source, wanted.app_id, self.wanted)
-            return {key_of(gone): gone, key: claim}
+        if source is not None and name_holder(desired, domain) == source != requested.app_id:
+            claim, released = moved_claims(desired, domain, source, requested.app_id, self.contents)
+            return {key_of(released): released, key: claim}
         # A verified claim is not activated here. Its next check determines whether the domain is
         # free.
-        claim = requested_claim(before, domain, wanted.app_id, mapped=wanted.mapped, held=True)
+        claim = requested_claim(before, domain, requested.app_id, mapped=requested.mapped, held=True)
         return {key: claim if claim == before else replace(claim, asked=time.time())}
 
-    def _with_present_facts(
-        self, key: str, wanted: Record | None, now: Record | None
+    def _preserve_current_state(
+        self, key: str, requested: Record | None, current: Record | None
     ) -> Record | None:
         """Merge in the current state so that a write does not lift a suspension by accident."""
         undone = self.undone.get(key)
-        if isinstance(now, Tenant) and isinstance(wanted, Tenant):
-            changed_since = isinstance(undone, Tenant) and undone.suspended != now.suspended
+        if isinstance(current, Tenant) and isinstance(requested, Tenant):
+            changed_since = isinstance(undone, Tenant) and undone.suspended != current.suspended
             if changed_since or key in self.stateless:
-                return replace(wanted, suspended=now.suspended)
-        if not isinstance(now, App):
-            return wanted
-        if isinstance(undone, App) and with_facts(undone, now) != undone:
-            return with_later_facts(wanted, undone, now) if isinstance(wanted, App) else now
-        if isinstance(wanted, App) and key in self.stateless:
-            return replace(wanted, state=now.state)
-        return wanted
+                return replace(requested, suspended=current.suspended)
+        if not isinstance(current, App):
+            return requested
+        if isinstance(undone, App) and with_facts(undone, current) != undone:
+            return with_later_facts(requested, undone, current) if isinstance(requested, App) else current
+        if isinstance(requested, App) and key in self.stateless:
+            return replace(requested, state=current.state)
+        return requested
 
-    def _dangling(self, desired: Desired) -> Iterator[Fault]:
+    def _dangling_references(self, desired: ConfigState) -> Iterator[BodyError]:
         """Yield an error for each rule or domain that would refer to a missing app."""
 
         def app(app_id: str) -> App | None:
-            found = self.wanted.get(app_key(app_id), get_app(desired, app_id))
-            return found if isinstance(found, App) else None
+            record = self.contents.get(app_key(app_id), get_app(desired, app_id))
+            return record if isinstance(record, App) else None
 
-        for key, content in self.wanted.items():
+        for key, content in self.contents.items():
             if isinstance(content, DomainClaim) and app_key(content.app_id) not in self.invalid:
                 claim = get_claim(desired, content.domain, content.app_id)
-                if (own := app(content.app_id)) is None:
+                if (owner := app(content.app_id)) is None:
                     yield (
                         pointer_to(key),
                         f"app {content.app_id} is not registered; add it under apps",
                     )
-                elif content.domain in own.hostnames and not (claim and claim.served):
+                elif content.domain in owner.hostnames and not (claim and claim.served):
                     yield (
                         pointer_to(key),
                         "is already one of the app's hostnames, which need no verification",
                     )
-            app_id = ruled_app(key)
+            app_id = app_of_rules_key(key)
             if not app_id or not isinstance(content, bytes) or app_key(app_id) in self.invalid:
                 continue
-            if (own := app(app_id)) is None:
+            if (owner := app(app_id)) is None:
                 yield pointer_to(key), f"app {app_id} is not registered; add it under apps"
                 continue
             for name, other_id in upstream_apps(content).items():
                 other = app(other_id)
-                there = other is not None and other.tenant == own.tenant
-                if not there and app_key(other_id) not in self.invalid:
+                is_valid = other is not None and other.tenant == owner.tenant
+                if not is_valid and app_key(other_id) not in self.invalid:
                     message = f"app {other_id} is not registered in the same tenant"
                     yield f"{pointer_to(key)}/upstreams/{name}/app", message
 
@@ -341,36 +341,36 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
     document = ChangeDocument()
     for section, records in sections.items():
         for name, value in records.items():
-            with _faults_at(json_pointer((section, name)), document):
-                key = key_named(f"{section}/{name}")
+            with _collect_errors(json_pointer((section, name)), document):
+                key = key_for_name(f"{section}/{name}")
                 document.invalid.add(key)
-                document.wanted[key] = _content(document, section, name, value)
+                document.contents[key] = _content(document, section, name, value)
                 document.invalid.remove(key)
     domains: set[str] = set()
     for name, value in body.domains.items():
-        with _faults_at(json_pointer(("domains", name)), document):
+        with _collect_errors(json_pointer(("domains", name)), document):
             domain = canonical_domain(name, reserved, is_public_suffix)
             if domain in domains:
                 raise ValueError(f"is a duplicate of {domain}; list the domain only once")
             domains.add(domain)
             _add_domain(document, domain, validated(_DomainEntry, json.dumps(value).encode()))
     for name, value in body.zones.items():
-        with _faults_at(pointer := json_pointer(("zones", name)), document):
+        with _collect_errors(pointer := json_pointer(("zones", name)), document):
             origin = read_name(absolute(name)).lower()
             if origin in document.zones:
                 raise ValueError(f"is a duplicate of {text_of(origin)}; list the zone only once")
             text = validated(_ZoneEntry, json.dumps(value).encode()).text
             document.zones[origin] = ZoneFile(text.removeprefix("\ufeff"), pointer)
     if body.plugins is not None:
-        with _faults_at("", document):
+        with _collect_errors("", document):
             value = {PLUGINS: body.plugins}
             document.rules[PLATFORM] = Rules(plugins=app_rules.read_platform(value))
-            document.wanted[rules_key(PLATFORM)] = canonical(value)
+            document.contents[rules_key(PLATFORM)] = canonical_json(value)
     for number, name in enumerate(body.delete):
-        with _faults_at(f"/delete/{number}", document):
-            key = key_named(name)
+        with _collect_errors(f"/delete/{number}", document):
+            key = key_for_name(name)
             if (deleted := origin_of_key(key)) is None:
-                is_written = document.wanted.setdefault(key, None) is not None
+                is_written = document.contents.setdefault(key, None) is not None
             else:
                 is_written = document.zones.setdefault(deleted, ZoneFile(None)).text is not None
             if is_written:
@@ -382,7 +382,7 @@ def _add_domain(document: ChangeDocument, domain: str, entry: _DomainEntry) -> N
     claim = requested_claim(
         before=None, domain=domain, app_id=check_app_id(entry.app), mapped=entry.mapped
     )
-    document.wanted[key_of(claim)] = claim
+    document.contents[key_of(claim)] = claim
     if entry.source is not None:
         document.sources[key_of(claim)] = entry.source
 
@@ -391,7 +391,7 @@ def _content(document: ChangeDocument, section: str, name: str, value: Any) -> C
     if value is None:
         raise ValueError(f'must be an object; to delete it, list "{section}/{name}" under delete')
     if section == "rules":
-        content = canonical(value)
+        content = canonical_json(value)
         document.rules[name] = app_rules.read(value)
         return content
     data = json.dumps(value).encode()
@@ -414,39 +414,39 @@ def _content(document: ChangeDocument, section: str, name: str, value: Any) -> C
 
 
 @contextmanager
-def _faults_at(pointer: str, document: ChangeDocument) -> Iterator[None]:
+def _collect_errors(pointer: str, document: ChangeDocument) -> Iterator[None]:
     """Collect validation errors for the field at `pointer`."""
     try:
         yield
     except BadBody as error:
-        document.faults += ((pointer + where, why) for where, why in error.faults)
+        document.errors += ((pointer + location, message) for location, message in error.faults)
     except RulesRefused as error:
-        document.faults += ((pointer + one.pointer, one.message) for one in error.faults)
+        document.errors += ((pointer + violation.pointer, violation.message) for violation in error.faults)
     except ValueError as error:
-        document.faults.append((pointer, str(error)))
+        document.errors.append((pointer, str(error)))
 
 
-def _rules_records(desired: Desired, app_id: str, document: bytes | None) -> StateChange:
+def _rules_records(desired: ConfigState, app_id: str, document: bytes | None) -> StateChange:
     """Return the records that replace an app's rules, with the head record last."""
     head = desired.record(rules_key(app_id))
-    needless = head.parts if isinstance(head, RulesHead) else ()
-    gone = dict.fromkeys(rules_part_key(app_id, name) for name in needless)
+    old_parts = head.parts if isinstance(head, RulesHead) else ()
+    deletions = dict.fromkeys(rules_part_key(app_id, name) for name in old_parts)
     if document is None:
-        return {**gone, rules_key(app_id): None}
-    content, *pieces = cut(document)
+        return {**deletions, rules_key(app_id): None}
+    content, *pieces = split_rules(document)
     # Part names are deterministic, so a rollback restores the previous version hash.
     parts = [
         RulesPart(app_id, part_name(sha256(b"%d %b" % (n, document)).digest()[:ID_BYTES]), piece)
         for n, piece in enumerate(pieces)
     ]
     head = RulesHead(app_id, content, tuple(part.name for part in parts))
-    return {**gone, **{key_of(part): part for part in parts}, key_of(head): head}
+    return {**deletions, **{key_of(part): part for part in parts}, key_of(head): head}
 
 
 # ---- record names ----
 
 
-def key_named(name: str) -> str:
+def key_for_name(name: str) -> str:
     """Return the key for a record name such as `apps/shop`. Raises ValueError."""
     section, _, rest = name.partition("/")
     if name == PLUGINS:
@@ -464,7 +464,7 @@ def key_named(name: str) -> str:
         return domain_key(domain, check_app_id(app_id))
     cluster, slash, host_id = rest.partition("/")
     if section != "enrollments" or not slash:
-        raise ValueError(_NAMES)
+        raise ValueError(_INVALID_NAME_MESSAGE)
     return enrollment_key(check_id("cluster id", cluster), check_id("host id", host_id))
 
 
@@ -475,8 +475,8 @@ def pointer_to(key: str) -> str:
     return json_pointer(path_of(key).split("/", 1))
 
 
-def content_in(desired: Desired, key: str) -> Content:
+def content_in(desired: ConfigState, key: str) -> Content:
     """Return the current content of a record, or None if it does not exist."""
-    app_id = ruled_app(key)
+    app_id = app_of_rules_key(key)
     content = desired.record(key) if app_id is None else get_rules(desired, app_id)
     return content if is_live(content) else None

@@ -9,7 +9,7 @@ from pydantic import Field
 from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
-    About,
+    OperationScope,
     Call,
     Endpoints,
     Reply,
@@ -86,16 +86,16 @@ class GatewaysApi(Endpoints, tag="changes"):
     def families(self) -> Iterator[Family]:
         """Yield the per-gateway metrics."""
         rows = {f"{row['cluster']}/{row['gateway']}": row for row in self._rows()}
-        for member, text in (
+        for field_name, text in (
             ("generation", "Highest generation that each gateway has fully applied."),
             (
                 "degraded",
                 "1 if the gateway rejected a change, is behind, or has stopped reporting.",
             ),
         ):
-            values = {name: int(row[member] or 0) for name, row in rows.items()}
+            values = {name: int(row[field_name] or 0) for name, row in rows.items()}
             yield by_label(
-                name=f"smartgw_gateway_{member}",
+                name=f"smartgw_gateway_{field_name}",
                 help=text,
                 label="reporter",
                 values=values,
@@ -106,7 +106,7 @@ class GatewaysApi(Endpoints, tag="changes"):
         "GET",
         "/api/v3/gateways",
         ResponseSpec(200, "The gateways.", ReportingGateways),
-        about=About.TENANTS,
+        about=OperationScope.TENANTS,
     )
     async def list_gateways(self, call: Call) -> Reply:
         """List gateways.
@@ -114,32 +114,32 @@ class GatewaysApi(Endpoints, tag="changes"):
         Shows the changes that each gateway has applied or rejected, based on its last report. A
         tenant sees only its own remote gateways.
         """
-        call.need()
-        rows = [row for row in self._rows() if all(map(call.sees, row["tenants"] or (None,)))]
+        call.require_right()
+        rows = [row for row in self._rows() if all(map(call.can_access, row["tenants"] or (None,)))]
         return Reply({"generation": self._position()[0], "gateways": rows})
 
     def _position(self) -> tuple[int, int]:
-        durable = self._gateway.durable
-        return (0, 0) if durable is None else (durable.desired.generation, durable.desired.lift)
+        durable = self._gateway.store
+        return (0, 0) if durable is None else (durable.state.generation, durable.state.generation_offset)
 
     def _rows(self) -> list[dict[str, Any]]:
-        reports = sorted(self._gateway.heartbeat.sharing(), key=lambda pair: pair[0].name)
-        seen = {one.report.name: one for one in self._gateway.heartbeat.presence()}
-        return [self._row(report, current, seen.get(report.name)) for report, current in reports]
+        reports = sorted(self._gateway.heartbeat.state_peers(), key=lambda pair: pair[0].name)
+        presence_by_name = {item.report.name: item for item in self._gateway.heartbeat.presence()}
+        return [self._row(report, current, presence_by_name.get(report.name)) for report, current in reports]
 
-    def _row(self, report: GatewayReport, current: bool, seen: Presence | None) -> dict[str, Any]:
-        seconds = 0.0 if seen is None else seen.seconds
-        (wanted, lift), state = self._position(), report.state
+    def _row(self, report: GatewayReport, current: bool, presence: Presence | None) -> dict[str, Any]:
+        seconds = 0.0 if presence is None else presence.seconds
+        (target_generation, lift), state = self._position(), report.state
         refused = () if state is None else state.refused
         generation = report.answered(lift) if state is None else state.generation
-        if not current or (seen is not None and seen.silent):
+        if not current or (presence is not None and presence.silent):
             status = "silent"
         elif refused:
             status = "refusing"
         else:
-            status = "pending" if generation is None or generation < wanted else "acked"
-        late = status == "pending" and (
-            report.mode == "last_good" or self._gateway.heartbeat.book.is_outdated(report)
+            status = "pending" if generation is None or generation < target_generation else "acked"
+        is_behind = status == "pending" and (
+            report.mode == "last_good" or self._gateway.heartbeat.reports.is_outdated(report)
         )
         return {
             "gateway": report.gateway,
@@ -150,12 +150,12 @@ class GatewaysApi(Endpoints, tag="changes"):
             "status": status,
             "last_seen": rfc3339(time.time() - seconds),
             "last_seen_seconds": round(seconds, 1),
-            "degraded": late or status in ("silent", "refusing"),
+            "degraded": is_behind or status in ("silent", "refusing"),
             "generation": generation,
             "version": state and state.version,
             "desired_generation": state and state.desired_generation,
             "desired_version": (state and state.desired_version) or None,
             "last_good_version": state and state.last_good_version,
             "counts": {} if state is None else dict(state.counts),
-            "refused": [one.model_dump(exclude={"since"}) for one in refused],
+            "refused": [item.model_dump(exclude={"since"}) for item in refused],
         }

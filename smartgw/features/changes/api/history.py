@@ -18,13 +18,13 @@ from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
 from smartgw.features.changes.history import last_changes
-from smartgw.state.interface import DurableState, StateUnavailable
+from smartgw.state.interface import StateStore, StateUnavailable
 
-_RECALL_SECONDS = 3.0
+_HISTORY_LOAD_TIMEOUT = 3.0
 """How long a list request waits for the changes made before this gateway started."""
 
 
-class ChangesAsked(models.Model):
+class ChangesQuery(models.Model):
     """Query parameters for listing changes."""
 
     match: str = Field(
@@ -79,30 +79,30 @@ class ChangesApi(Endpoints, tag="gateway"):
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
-        self._recalling: asyncio.Task[None] | None = None
+        self._history_task: asyncio.Task[None] | None = None
 
     @endpoint(
         "GET",
         "/api/v3/changes",
         ResponseSpec(200, "The changes, newest first.", ChangeList),
     )
-    async def list_changes(self, call: Call, query: ChangesAsked) -> Reply:
+    async def list_changes(self, call: Call, query: ChangesQuery) -> Reply:
         """List recent changes.
 
         Covers the last 1,000 changes across all gateways. Changes made before this gateway started
         are read from the NATS bucket's history.
         """
-        durable = self._gateway.durable
-        if self._recalling is None and durable is not None and durable.age == 0:
-            self._recalling = asyncio.create_task(self._recall(durable), name="past changes")
-        if self._recalling is not None and not self._recalling.done():
-            await asyncio.wait((self._recalling,), timeout=_RECALL_SECONDS)
-        changes, found = self._gateway.changes.find(query.match, query.limit)
-        return Reply({"changes": [*map(_listed, changes)], "found": found})
+        durable = self._gateway.store
+        if self._history_task is None and durable is not None and durable.age == 0:
+            self._history_task = asyncio.create_task(self._load_history(durable), name="past changes")
+        if self._history_task is not None and not self._history_task.done():
+            await asyncio.wait((self._history_task,), timeout=_HISTORY_LOAD_TIMEOUT)
+        changes, total = self._gateway.changes.find(query.match, query.limit)
+        return Reply({"changes": [*map(_change_summary, changes)], "found": total})
 
-    async def _recall(self, durable: DurableState) -> None:
+    async def _load_history(self, durable: StateStore) -> None:
         with contextlib.suppress(StateUnavailable):
-            self._gateway.changes.add_past(await last_changes(durable))
+            self._gateway.changes.backfill(await last_changes(durable))
 
     @endpoint(
         "GET", "/api/v3/changes/{request_id}", ResponseSpec(200, "The changes.", ChangeDetailList)
@@ -114,18 +114,18 @@ class ChangesApi(Endpoints, tag="gateway"):
         audit log is the permanent record.
         """
         request_id = call.path["request_id"]
-        changes = self._gateway.changes.of_request(request_id)
+        changes = self._gateway.changes.for_request(request_id)
         if not changes:
             message = f"no recent change has the request ID {request_id}; see the audit log"
             raise ApiError(404, "unknown_change", message, parameter="request_id")
         full = [
-            {**_listed(one), "before": one.before, "after": one.after, "truncated": one.cut}
-            for one in changes
+            {**_change_summary(change), "before": change.before, "after": change.after, "truncated": change.cut}
+            for change in changes
         ]
         return Reply({"changes": full})
 
 
-def _listed(change: ReportedChange) -> dict[str, Any]:
+def _change_summary(change: ReportedChange) -> dict[str, Any]:
     return {
         "request_id": change.request_id,
         "time": rfc3339(change.time),

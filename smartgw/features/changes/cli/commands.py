@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, WHERE, connect, done
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, connect, response_body
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument
-from smartgw.cli.wait import WAIT, conclude, patient
-from smartgw.features.changes.cli.files import FILES, NOTE, PRUNING, ChangeFiles, described, pruning
+from smartgw.cli.wait import WAIT_OPTIONS, print_write_result, connect_for_write
+from smartgw.features.changes.cli.files import FILES, NOTE, PRUNING, ChangeFiles, describe_change, prune_options
 from smartgw.features.rollouts.cli import ROLLOUT_OPTIONS, begin_rollout, requested_rollout
 
 APPLY_EXAMPLES = f"""\
@@ -32,7 +32,7 @@ example file:
   name = "api"
   match = [{{ prefix = "/api" }}]
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw apply shop.toml
   smartgw apply platform/ --note "ticket 4711" --wait
@@ -43,8 +43,8 @@ examples:
 
 def _apply(args: argparse.Namespace) -> int:
     files = ChangeFiles(args.files)
-    options = {**pruning(args), **requested_rollout(args, files.rollout)}
-    applied = files.send(*patient(args), note=args.note, **options)
+    options = {**prune_options(args), **requested_rollout(args, files.rollout)}
+    applied = files.send(*connect_for_write(args), note=args.note, **options)
     return _report(args, applied)
 
 
@@ -53,7 +53,7 @@ The gateway runs the same validation as for `smartgw apply`, but stores nothing.
 marks a new record, ~ a changed record, - a deleted record, and ? a record that is no longer in the
 files and that --prune would delete.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw diff shop.toml
   smartgw diff platform/ --exit-code
@@ -61,12 +61,12 @@ examples:
 
 
 def _diff(args: argparse.Namespace) -> int:
-    found = ChangeFiles(args.files).send(connect(args), dry_run=True, **pruning(args))
+    result = ChangeFiles(args.files).send(connect(args), dry_run=True, **prune_options(args))
     return print_result(
         args,
-        found,
-        described(found),
-        failed=args.exit_code and (found["changed"] or found.get("orphaned")),
+        result,
+        describe_change(result),
+        failed=args.exit_code and (result["changed"] or result.get("orphaned")),
     )
 
 
@@ -74,7 +74,7 @@ CHANGES_EXAMPLES = f"""\
 The history covers the last 1,000 changes across all gateways, newest first. Times are in UTC. The
 audit log contains the records before and after each change.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw history
   smartgw history shop --limit 100
@@ -85,20 +85,20 @@ def _changes(args: argparse.Namespace) -> int:
     if not 1 <= args.limit <= 1000:
         args.usage_error("--limit must be between 1 and 1000")
     query = urlencode({"match": args.match, "limit": args.limit})
-    found = connect(args).get(f"/api/v3/changes?{query}")
+    result = connect(args).get(f"/api/v3/changes?{query}")
     rows = [
         (
-            str(one.get("generation") or "-"),
-            one["time"][:19],
-            one["author"],
-            f"{one['action']} {one['subject']}" + (f" ({one['note']})" if one.get("note") else ""),
+            str(change.get("generation") or "-"),
+            change["time"][:19],
+            change["author"],
+            f"{change['action']} {change['subject']}" + (f" ({change['note']})" if change.get("note") else ""),
         )
-        for one in found["changes"]
+        for change in result["changes"]
     ]
     lines = [*listing(("GENERATION", "TIME", "AUTHOR", "WHAT"), rows, "no changes", args.limit)]
-    if earlier := found["found"] - len(rows):
-        lines.append(f"and {earlier} earlier; use --limit {found['found']} to show all")
-    return print_result(args, found, lines)
+    if earlier := result["found"] - len(rows):
+        lines.append(f"and {earlier} earlier; use --limit {result['found']} to show all")
+    return print_result(args, result, lines)
 
 
 ROLLBACK_EXAMPLES = f"""\
@@ -106,7 +106,7 @@ Restores the records affected by one change to their previous values, and leaves
 place. Use `smartgw history` to find the generation number. You can undo changes to apps, rules,
 plugins, enrollments, domains and tenants.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw rollback 42 --dry-run
   smartgw rollback 42 --wait
@@ -116,12 +116,12 @@ examples:
 def _report(args: argparse.Namespace, applied: Mapping[str, Any]) -> int:
     """Print a stored change, and start its rollout if it has one."""
     if "rollout" in applied:
-        return begin_rollout(args, applied, described(applied))
-    return conclude(args, applied, described(applied))
+        return begin_rollout(args, applied, describe_change(applied))
+    return print_write_result(args, applied, describe_change(applied))
 
 
 def _rollback(args: argparse.Namespace) -> int:
-    api, query = patient(args)
+    api, query = connect_for_write(args)
     body = {
         "generation": args.generation,
         "force": args.force,
@@ -129,17 +129,17 @@ def _rollback(args: argparse.Namespace) -> int:
         "note": args.note or "",
         **requested_rollout(args),
     }
-    answer = api.request("POST", f"/api/v3/rollbacks{query}", body)
-    if answer.detail("reason") == "changed_since":
-        raise CommandError(f"{answer.error}; preview the result with --force --dry-run")
-    if answer.detail("reason") == "unknown_change":
-        raise CommandError(f"{answer.error}; to list recent changes, run: smartgw history")
-    return _report(args, done(answer))
+    response = api.request("POST", f"/api/v3/rollbacks{query}", body)
+    if response.detail("reason") == "changed_since":
+        raise CommandError(f"{response.error}; preview the result with --force --dry-run")
+    if response.detail("reason") == "unknown_change":
+        raise CommandError(f"{response.error}; to list recent changes, run: smartgw history")
+    return _report(args, response_body(response))
 
 
 APPLY = Command(
     epilog=APPLY_EXAMPLES,
-    arguments=(FILES, NOTE, *PRUNING, *WAIT, *ROLLOUT_OPTIONS, *GATEWAY),
+    arguments=(FILES, NOTE, *PRUNING, *WAIT_OPTIONS, *ROLLOUT_OPTIONS, *GATEWAY_OPTIONS),
     run=_apply,
 )
 
@@ -150,7 +150,7 @@ DIFF = Command(
         FILES,
         *PRUNING,
         argument("--exit-code", action="store_true", help="exit with 1 if there are differences"),
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=_diff,
 )
@@ -173,7 +173,7 @@ CHANGES = Command(
             default=20,
             help="maximum number of changes to show (default: 20)",
         ),
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=_changes,
 )
@@ -197,9 +197,9 @@ ROLLBACK = Command(
             help="show what would change without changing anything",
         ),
         NOTE,
-        *WAIT,
+        *WAIT_OPTIONS,
         *ROLLOUT_OPTIONS,
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=_rollback,
 )

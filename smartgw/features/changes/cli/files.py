@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.source_lines import SourceLines
-from smartgw.cli.client import ApiAnswer, ApiClient, done
+from smartgw.cli.client import ApiResponse, ApiClient, response_body
 from smartgw.cli.errors import CommandError
 from smartgw.cli.files import read_source
 from smartgw.cli.output import plural
@@ -48,7 +48,7 @@ PRUNING: Final = (
 )
 
 _SIGNS: Final = {"create": "+", "replace": "~", "delete": "-"}
-_LISTED: Final = 50
+_MAX_LISTED_RECORDS: Final = 50
 """Maximum number of records listed after a change. JSON output is not truncated."""
 
 
@@ -61,7 +61,7 @@ class ChangeFiles:
         self._texts: dict[str, str] = {}
         self._lines: dict[str, SourceLines] = {}
         self._names = names
-        faults = []
+        errors = []
         for file in dict.fromkeys(file for name in names for file in _files(name)):
             try:
                 content, self._texts[file] = read_source(file)
@@ -69,32 +69,32 @@ class ChangeFiles:
                 self._read_zone_files(file, content)
                 self._add(file, content)
             except CommandError as error:
-                faults.append(str(error))
-        if faults:
-            raise CommandError("\n".join(faults))
+                errors.append(str(error))
+        if errors:
+            raise CommandError("\n".join(errors))
 
     @property
     def rollout(self) -> object:
         """The `rollout` field from the files, or None."""
         return self._document.get("rollout")
 
-    def send(self, api: ApiClient, query: str = "", **more: object) -> Any:
+    def send(self, api: ApiClient, query: str = "", **options: object) -> Any:
         """Send the change, adding the non-empty fields in `options`. Raises CommandError."""
-        document = self._document | {name: value for name, value in more.items() if value}
+        document = self._document | {name: value for name, value in options.items() if value}
         default = None if "manager" in document else _default_manager(self._names)
         if document.get("prune") and "manager" not in document:
             raise CommandError(_manager_required(default))
-        answer = _post(api, query, document | ({"manager": default} if default else {}))
-        if default and answer.detail("pointer") == "/manager":
-            answer = _post(api, query, document)  # the gateway is too old to have managers
-        if faults := answer.detail("errors"):
+        response = _post(api, query, document | ({"manager": default} if default else {}))
+        if default and response.detail("pointer") == "/manager":
+            response = _post(api, query, document)  # the gateway is too old to have managers
+        if errors := response.detail("errors"):
             lines = [
-                self._at(one["pointer"], f"{one['pointer']}: {one['message']}") for one in faults
+                self._with_location(item["pointer"], f"{item['pointer']}: {item['message']}") for item in errors
             ]
             raise CommandError("\n".join((f"{len(lines)} errors; nothing was stored", *lines)))
-        if pointer := answer.detail("pointer"):
-            raise CommandError(self._at(pointer, answer.error))
-        return done(answer)
+        if pointer := response.detail("pointer"):
+            raise CommandError(self._with_location(pointer, response.error))
+        return response_body(response)
 
     def _check_format(self, file: str, content: Mapping[str, Any]) -> None:
         for field in ("routes", "upstreams"):
@@ -126,14 +126,14 @@ class ChangeFiles:
 
     def _add(self, file: str, content: Mapping[str, Any]) -> None:
         for section, value in content.items():
-            there = self._document.get(section)
-            if isinstance(value, dict) and isinstance(there, dict | None):
-                self._document[section] = (there or {}) | value
+            existing = self._document.get(section)
+            if isinstance(value, dict) and isinstance(existing, dict | None):
+                self._document[section] = (existing or {}) | value
                 for name in value:
                     self._claim(f"/{section}/{name.replace('~', '~0').replace('/', '~1')}", file)
-            elif section == "delete" and isinstance(value, list) and isinstance(there, list | None):
-                names = self._document[section] = [*(there or ()), *value]
-                for number in range(len(there or ()), len(names)):
+            elif section == "delete" and isinstance(value, list) and isinstance(existing, list | None):
+                names = self._document[section] = [*(existing or ()), *value]
+                for number in range(len(existing or ()), len(names)):
                     self._claim(f"/delete/{number}", file)
             else:
                 self._claim(f"/{section}", file)
@@ -144,7 +144,7 @@ class ChangeFiles:
         if (first := self._sources.setdefault(pointer, file)) != file:
             raise CommandError(f"{file}: {pointer} is also defined in {first}; define it only once")
 
-    def _at(self, pointer: str, text: str) -> str:
+    def _with_location(self, pointer: str, text: str) -> str:
         """Prefix an error message with the file name and line that it refers to."""
         parts = pointer.split("/")
         file = self._sources.get("/".join(parts[:3])) or self._sources.get("/".join(parts[:2]))
@@ -153,11 +153,11 @@ class ChangeFiles:
         if file not in self._lines:
             self._lines[file] = SourceLines(self._texts[file])
         # The lists under `delete` are concatenated, so their indexes are not those of the file.
-        place = "/delete" if parts[1] == "delete" else pointer
-        return f"{self._lines[file].locate(file, place)}: {text}"
+        location = "/delete" if parts[1] == "delete" else pointer
+        return f"{self._lines[file].locate(file, location)}: {text}"
 
 
-def pruning(args: argparse.Namespace) -> dict[str, Any]:
+def prune_options(args: argparse.Namespace) -> dict[str, Any]:
     """Return the fields of a change that the `PRUNING` options set."""
     if args.force and not args.prune:
         args.usage_error("--force requires --prune")
@@ -191,7 +191,7 @@ def _manager_required(default: str | None) -> str:
     )
 
 
-def _post(api: ApiClient, query: str, document: object) -> ApiAnswer:
+def _post(api: ApiClient, query: str, document: object) -> ApiResponse:
     body = json.dumps(document, default=str, separators=(",", ":")).encode()
     headers = {"Content-Type": "application/json"}
     return api.request("POST", f"/api/v3/changes{query}", body, headers=headers)
@@ -201,52 +201,52 @@ def _files(name: str) -> list[str]:
     folder = Path(name)
     if name == "-" or not folder.is_dir():
         return [name]
-    found = sorted(
+    paths = sorted(
         str(path)
         for path in folder.rglob("*")
         if path.suffix in (".json", ".toml")
         and not any(part.startswith(".") for part in path.relative_to(folder).parts)
     )
-    if not found:
+    if not paths:
         raise CommandError(f"{name} contains no .json or .toml files")
-    return found
+    return paths
 
 
-def described(applied: Mapping[str, Any]) -> Iterator[str]:
+def describe_change(applied: Mapping[str, Any]) -> Iterator[str]:
     """Yield the output lines for a change. A dry run also lists each changed field."""
     changed, dry_run = applied["changed"], applied["dry_run"]
-    for one in changed if dry_run else changed[:_LISTED]:
-        yield f"{_SIGNS[one['action']]} {one['record']}"
-        if dry_run and one["after"] is not None:
+    for item in changed if dry_run else changed[:_MAX_LISTED_RECORDS]:
+        yield f"{_SIGNS[item['action']]} {item['record']}"
+        if dry_run and item["after"] is not None:
             # Omit the empty fields of a new record.
-            before = one["before"] or {
-                name: each for name, each in one["after"].items() if not each
+            before = item["before"] or {
+                name: value for name, value in item["after"].items() if not value
             }
-            yield from (f"    {line}" for line in differing("", before, one["after"]))
-    if not dry_run and len(changed) > _LISTED:
-        yield f"and {len(changed) - _LISTED} more"
+            yield from (f"    {line}" for line in diff_lines("", before, item["after"]))
+    if not dry_run and len(changed) > _MAX_LISTED_RECORDS:
+        yield f"and {len(changed) - _MAX_LISTED_RECORDS} more"
     orphaned = applied.get("orphaned", ())
-    yield from (f"? {name}" for name in (orphaned if dry_run else orphaned[:_LISTED]))
+    yield from (f"? {name}" for name in (orphaned if dry_run else orphaned[:_MAX_LISTED_RECORDS]))
     if orphaned:
         yield f"no longer in the files: {plural(len(orphaned), 'records')}; to delete, add --prune"
     yield from (f"note: {text}" for text in applied["advice"])
-    same = f", {applied['unchanged']} unchanged" if applied["unchanged"] else ""
+    unchanged_note = f", {applied['unchanged']} unchanged" if applied["unchanged"] else ""
     if not changed:
         yield f"nothing to change: {plural(applied['unchanged'], 'records')} up to date"
     elif dry_run:
-        yield f"{plural(len(changed), 'records')} would change{same}"
+        yield f"{plural(len(changed), 'records')} would change{unchanged_note}"
     elif "rollout" not in applied:
-        yield f"generation {applied['generation']}: {plural(len(changed), 'records')} changed{same}"
+        yield f"generation {applied['generation']}: {plural(len(changed), 'records')} changed{unchanged_note}"
 
 
-def differing(path: str, before: Any, after: Any) -> Iterator[str]:
+def diff_lines(path: str, before: Any, after: Any) -> Iterator[str]:
     """Yield a line for each field under `path` that differs between two JSON values."""
     if path and not (before or after) and before != after:
         yield f"{path}: {_text(before)} -> {_text(after)}"
     elif isinstance(before, dict | None) and isinstance(after, dict | None):
         before, after = before or {}, after or {}
         for name in before | after:
-            yield from differing(f"{path}.{name}".lstrip("."), before.get(name), after.get(name))
+            yield from diff_lines(f"{path}.{name}".lstrip("."), before.get(name), after.get(name))
     elif isinstance(before, list | None) and isinstance(after, list | None):
         old, new = [*map(_text, before or ())], [*map(_text, after or ())]
         for kind, start, end, new_start, new_end in SequenceMatcher(None, old, new).get_opcodes():

@@ -5,7 +5,7 @@ import json
 import os
 import sys
 
-from smartgw.cli.client import GATEWAY, WHERE, connect
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, connect
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
@@ -17,7 +17,7 @@ To use it from another machine, forward the internal listener over SSH:
 
   ssh -L 9080:127.0.0.1:9080 gw-1 smartgw dashboard --wait
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw dashboard
   smartgw dashboard --write
@@ -45,8 +45,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _has_browser() -> bool:
     """Return whether a browser would open in a window instead of taking over this terminal."""
-    shown = os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
-    return bool(shown) or sys.platform in ("darwin", "win32")
+    display = os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
+    return bool(display) or sys.platform in ("darwin", "win32")
 
 
 COMMAND = Command(
@@ -62,7 +62,7 @@ COMMAND = Command(
             action="store_true",
             help="keep running until Ctrl-C, to hold an `ssh -L` tunnel open",
         ),
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=run,
 )

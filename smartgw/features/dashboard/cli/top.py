@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from smartgw.base.build.extras import install_command
-from smartgw.cli.client import GATEWAY, WHERE, endpoints
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, endpoints
 from smartgw.cli.credentials import TOKEN_VARIABLE
 from smartgw.cli.errors import CommandError
 from smartgw.cli.parser import Command
@@ -17,8 +17,8 @@ EXAMPLES = f"""\
 Use the arrow keys to select a view and a row, Enter to show details, and ? to list all keys. `top`
 is read-only: instead of making a change, it shows the command to run.
 
-{WHERE}"""
-SECONDS = 2.0
+{GATEWAY_SELECTION_HELP}"""
+REQUEST_TIMEOUT = 2.0
 """Timeout after which a gateway is reported as not responding."""
 
 
@@ -36,30 +36,30 @@ def run(args: argparse.Namespace) -> int:
         ) from None
     from smartgw.features.dashboard.cli.top_screen import Top
 
-    gateways = [replace(gateway, timeout=SECONDS) for gateway in endpoints(args)]
-    Top(gateways, lambda words: _printed(words, args)).run()
+    gateways = [replace(gateway, timeout=REQUEST_TIMEOUT) for gateway in endpoints(args)]
+    Top(gateways, lambda arguments: _run_command(arguments, args)).run()
     return 0
 
 
-def _printed(words: Sequence[str], args: argparse.Namespace) -> str:
+def _run_command(arguments: Sequence[str], args: argparse.Namespace) -> str:
     """Run a smartgw command against the same gateways and return its output."""
-    named = {"--endpoint": args.endpoint, "--dir": args.dir, "--token-file": args.token_file}
-    where = [part for flag, value in named.items() if value for part in (flag, str(value))]
+    options = {"--endpoint": args.endpoint, "--dir": args.dir, "--token-file": args.token_file}
+    flags = [part for flag, value in options.items() if value for part in (flag, str(value))]
     # Other users can see command-line arguments, but not the environment.
     token = {TOKEN_VARIABLE: args.token} if args.token else {}
-    done = subprocess.run(
-        [sys.executable, "-Pm", "smartgw", *words, *where],
+    result = subprocess.run(
+        [sys.executable, "-Pm", "smartgw", *arguments, *flags],
         env=os.environ | token,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
     )
-    return done.stdout
+    return result.stdout
 
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
 )

@@ -15,12 +15,12 @@ from textual.screen import ModalScreen
 from textual.widgets import DataTable, Input, Static
 
 from smartgw.cli.client import ApiEndpoint
-from smartgw.cli.output import clean
-from smartgw.features.dashboard.cli.top_views import VIEWS, Shown, View, ViewRow, arranged, load
+from smartgw.cli.output import sanitize
+from smartgw.features.dashboard.cli.top_views import VIEWS, ViewData, View, ViewRow, filter_and_sort, load
 
-SECONDS: Final = 2.0
+REFRESH_INTERVAL: Final = 2.0
 """Seconds between refreshes."""
-KEYS: Final = (
+KEY_HELP: Final = (
     "↑ ↓        move between rows; PageUp, PageDown, Home and End also work\n← →        switch "
     "to the previous or next view\nEnter      show the details of the selected row\n/          "
     "filter rows by text; Escape clears the filter\ns          sort by the next column; after "
@@ -54,7 +54,7 @@ class Sheet(ModalScreen[None]):
         with VerticalScroll():
             yield Static(self._text, markup=False, id="text")
 
-    def tell(self, text: str) -> None:
+    def set_text(self, text: str) -> None:
         """Replace the displayed text."""
         self.query_one("#text", Static).update(Text(text))
 
@@ -89,7 +89,7 @@ class Top(App[None]):
         """New data for a view has arrived from the gateways."""
 
         view: View
-        shown: Shown
+        shown: ViewData
 
     @dataclass
     class Failed(Message):
@@ -111,10 +111,10 @@ class Top(App[None]):
         self._gateways = gateways
         self._run_command = run
         self._view = VIEWS[0]
-        self._shown: Shown | None = None
+        self._data: ViewData | None = None
         self._rows: Mapping[str, ViewRow] = {}
         self._column: int | None = None
-        self._counted = (0.0, 0)
+        self._last_sample = (0.0, 0)
         self._wake = threading.Event()
 
     def compose(self) -> ComposeResult:
@@ -128,15 +128,15 @@ class Top(App[None]):
     def on_mount(self) -> None:
         self._open(VIEWS[0])
         # A daemon thread, so that an unresponsive gateway does not delay exit.
-        threading.Thread(target=self._look, daemon=True).start()
+        threading.Thread(target=self._poll, daemon=True).start()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         try:
             while self.is_running:
                 self._wake.clear()
                 view = self._view
                 self.post_message(self.Looked(view, load(view, self._gateways)))
-                self._wake.wait(SECONDS)
+                self._wake.wait(REFRESH_INTERVAL)
         except Exception as error:
             self.post_message(self.Failed(error))
 
@@ -147,9 +147,9 @@ class Top(App[None]):
         self._open(VIEWS[(VIEWS.index(self._view) + by) % len(VIEWS)])
 
     def action_sort(self) -> None:
-        following = 0 if self._column is None else self._column + 1
-        self._column = following if following < len(self._view.heads) else None
-        self._draw_heads()
+        next_column = 0 if self._column is None else self._column + 1
+        self._column = next_column if next_column < len(self._view.headers) else None
+        self._draw_headers()
         self._draw()
 
     def action_filter(self) -> None:
@@ -164,7 +164,7 @@ class Top(App[None]):
         self.query_one(Rows).focus()
 
     def action_keys(self) -> None:
-        self.push_screen(Sheet("Keys", KEYS))
+        self.push_screen(Sheet("Keys", KEY_HELP))
 
     def on_input_changed(self) -> None:
         self._draw()
@@ -173,20 +173,20 @@ class Top(App[None]):
         self.query_one(Rows).focus()
 
     def on_data_table_row_highlighted(self, event: Rows.RowHighlighted) -> None:
-        self._tell_about(event.row_key.value)
+        self._show_details(event.row_key.value)
 
     def on_data_table_row_selected(self, event: Rows.RowSelected) -> None:
         row = self._rows.get(event.row_key.value or "")
         if row is None:
             return
-        if not row.more:
-            self.push_screen(Sheet(self._view.title, clean(row.text)))
+        if not row.detail_command:
+            self.push_screen(Sheet(self._view.title, sanitize(row.text)))
             return
-        sheet = Sheet(" ".join(("smartgw", *map(clean, row.more))), "Loading ...")
+        sheet = Sheet(" ".join(("smartgw", *map(sanitize, row.detail_command))), "Loading ...")
         self.push_screen(sheet)
 
         def run() -> None:
-            self.post_message(self.Printed(sheet, self._run_command(row.more)))
+            self.post_message(self.Printed(sheet, self._run_command(row.detail_command)))
 
         threading.Thread(target=run, daemon=True).start()
 
@@ -197,19 +197,19 @@ class Top(App[None]):
 
     def on_top_printed(self, message: Printed) -> None:
         if message.sheet.is_current:
-            message.sheet.tell(message.text)
+            message.sheet.set_text(message.text)
 
     def on_top_looked(self, message: Looked) -> None:
         if message.view is not self._view:
             return
-        self._shown = message.shown
-        now, (before, count) = time.monotonic(), self._counted
+        self._data = message.shown
+        now, (before, count) = time.monotonic(), self._last_sample
         rate = (message.shown.requests - count) / (now - before)
-        self._counted = now, message.shown.requests
+        self._last_sample = now, message.shown.requests
         # There is no rate on the first poll, or after a gateway restart has reset its counters.
-        told = f" · {rate:,.0f} requests/s" if before and rate >= 0 else ""
+        rate_text = f" · {rate:,.0f} requests/s" if before and rate >= 0 else ""
         self.query_one("#state", Static).update(
-            Text(f"Smart Gateway   {message.shown.state}{told}")
+            Text(f"Smart Gateway   {message.shown.state}{rate_text}")
         )
         missing = self.query_one("#missing", Static)
         missing.update(Text(message.shown.missing))
@@ -218,54 +218,54 @@ class Top(App[None]):
 
     def _open(self, view: View) -> None:
         self._view = view
-        self._shown = None
+        self._data = None
         self._column = None
-        names = (f"[{one.title}]" if one is view else f" {one.title} " for one in VIEWS)
+        names = (f"[{candidate.title}]" if candidate is view else f" {candidate.title} " for candidate in VIEWS)
         self.query_one("#views", Static).update(Text("".join(names) + "   ? keys"))
-        self._draw_heads()
+        self._draw_headers()
         self._draw()
         self._wake.set()
 
-    def _draw_heads(self) -> None:
+    def _draw_headers(self) -> None:
         table = self.query_one(Rows)
         table.clear(columns=True)
         self._rows = {}
-        for place, head in enumerate(self._view.heads):
-            table.add_column(f"{head} ▲" if place == self._column else head, key=head)
+        for index, head in enumerate(self._view.headers):
+            table.add_column(f"{head} ▲" if index == self._column else head, key=head)
 
     def _draw(self) -> None:
         """Update the changed cells. Rebuild the table only if the rows or their order changed."""
         table, words = self.query_one(Rows), self.query_one("#filter", Input).value
-        found = () if self._shown is None else arranged(self._shown.rows, words, self._column)
+        found = () if self._data is None else filter_and_sort(self._data.rows, words, self._column)
         before, self._rows = self._rows, {row.key: row for row in found}
         if [*before] == [*self._rows]:
             for row, old in zip(found, before.values(), strict=True):
                 for head, cell, last in zip(
-                    self._view.heads, _cells(row), _cells(old), strict=True
+                    self._view.headers, _cells(row), _cells(old), strict=True
                 ):
                     if cell != last:
                         table.update_cell(row.key, head, cell, update_width=True)
         else:
-            place = table.cursor_row
-            kept = [*before][place] if place < len(before) else None
+            index = table.cursor_row
+            selected_key = [*before][index] if index < len(before) else None
             table.clear()
             for row in found:
                 table.add_row(*_cells(row), key=row.key)
-            if kept in self._rows:
-                table.move_cursor(row=table.get_row_index(kept))
+            if selected_key in self._rows:
+                table.move_cursor(row=table.get_row_index(selected_key))
         keys = [*self._rows]
-        self._tell_about(keys[table.cursor_row] if table.cursor_row < len(keys) else None)
+        self._show_details(keys[table.cursor_row] if table.cursor_row < len(keys) else None)
 
-    def _tell_about(self, key: str | None) -> None:
+    def _show_details(self, key: str | None) -> None:
         row = self._rows.get(key or "")
         if row is not None:
-            change = f"\nTo change it: {clean(row.change)}" if row.change else ""
-            text = "\n".join(map(clean, row.text.split("\n"))) + change
+            change = f"\nTo change it: {sanitize(row.change)}" if row.change else ""
+            text = "\n".join(map(sanitize, row.text.split("\n"))) + change
         else:
-            text = "Loading ..." if self._shown is None else "No rows to show."
+            text = "Loading ..." if self._data is None else "No rows to show."
         self.query_one("#about", Static).update(Text(text))
 
 
 def _cells(row: ViewRow) -> list[Text]:
-    style = "bold" if row.wrong else ""
-    return [Text(clean(str(cell)), style, no_wrap=True) for cell in row.cells]
+    style = "bold" if row.needs_attention else ""
+    return [Text(sanitize(str(cell)), style, no_wrap=True) for cell in row.cells]

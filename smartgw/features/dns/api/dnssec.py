@@ -23,7 +23,7 @@ from smartgw.features.dns.api.models import (
     SigningResource,
     ZoneCheck,
     is_set,
-    origin_of,
+    path_origin,
     unknown_zone,
 )
 from smartgw.features.dns.api.resolve import Flag
@@ -31,18 +31,18 @@ from smartgw.features.dns.api.writes import ZoneWrites
 from smartgw.features.dns.service import Nameserver
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_dns.dns_answer import DnsAnswer
-from smartgw_dns.dnssec.signed_zone import SignedZone, matches, own_parent
+from smartgw_dns.dnssec.signed_zone import SignedZone, matches, local_parent_zone
 from smartgw_dns.dnssec.signer import ALGORITHM, SHA256, ds_of, key_tag
 from smartgw_dns.dnssec.signing import WEEK, SigningState, UnsafeStep, ZoneKey, next_step
 from smartgw_dns.zones.edits import is_higher
 from smartgw_dns.zones.zone import Zone, text_of
 
-_FIRST_STEP: Final = 2.0
+_FIRST_STEP_TIMEOUT: Final = 2.0
 """Seconds to wait for the first signing step before responding."""
 _NO_KEY: Final = "has a DS that matches no key of the zone"
 
 
-class Forced(Model):
+class ForceQuery(Model):
     """Whether to skip the waits that keep a zone valid."""
 
     force: Flag = Field(
@@ -55,7 +55,7 @@ class Forced(Model):
     )
 
 
-class Unsigning(Forced):
+class UnsignQuery(ForceQuery):
     """Options for turning off DNSSEC."""
 
     when_safe: Flag = Field(
@@ -71,7 +71,7 @@ class Unsigning(Forced):
 _PATH = "/api/v3/dns/zones/{zone}/dnssec"
 _STATE = ResponseSpec(200, "The zone's keys and the next step.", SigningResource)
 _UNSAFE = ResponseSpec(409, "The operation could make DNSSEC validation fail.", models.Error)
-_AWAY = ResponseSpec(503, "Zones are still loading or cannot be changed right now.", models.Error)
+_UNAVAILABLE = ResponseSpec(503, "Zones are still loading or cannot be changed right now.", models.Error)
 
 
 class DnssecApi(Endpoints, tag="zones"):
@@ -81,42 +81,42 @@ class DnssecApi(Endpoints, tag="zones"):
         self._writes = writes
         self._audit = audit
 
-    @endpoint("GET", _PATH, _STATE, _AWAY)
+    @endpoint("GET", _PATH, _STATE, _UNAVAILABLE)
     async def read_dnssec(self, call: Call) -> Reply:
         """Get a zone's DNSSEC status.
 
         Includes the DS record for the registrar. Private keys are never returned.
         """
-        return Reply(self._shown(origin_of(call)))
+        return Reply(self._signing_json(path_origin(call)))
 
-    @endpoint("PUT", _PATH, _STATE, _UNSAFE, _AWAY, query=Forced)
+    @endpoint("PUT", _PATH, _STATE, _UNSAFE, _UNAVAILABLE, query=ForceQuery)
     async def sign_zone(self, call: Call) -> Reply:
         """Sign a zone.
 
         This operation is idempotent. `force` offers the DS record immediately, which is safe for a
         zone that no resolver has cached.
         """
-        origin, force = origin_of(call), is_set(call.query.force)
-        return await self._take(call, "zone.sign", lambda dns: dns.keys.sign(origin, force=force))
+        origin, force = path_origin(call), is_set(call.query.force)
+        return await self._run_step(call, "zone.sign", lambda dns: dns.keys.sign(origin, force=force))
 
-    @endpoint("POST", f"{_PATH}/roll", _STATE, _UNSAFE, _AWAY, query=Forced)
+    @endpoint("POST", f"{_PATH}/roll", _STATE, _UNSAFE, _UNAVAILABLE, query=ForceQuery)
     async def roll_zone_key(self, call: Call) -> Reply:
         """Roll over a zone's key.
 
         Both keys sign the zone until the old DS record has expired from all caches. During a
         rollover, `force` removes the old key immediately.
         """
-        origin, force = origin_of(call), is_set(call.query.force)
-        return await self._take(call, "zone.roll", lambda dns: dns.keys.roll(origin, force=force))
+        origin, force = path_origin(call), is_set(call.query.force)
+        return await self._run_step(call, "zone.roll", lambda dns: dns.keys.roll(origin, force=force))
 
-    @endpoint("DELETE", _PATH, _STATE, _UNSAFE, _AWAY, query=Unsigning)
+    @endpoint("DELETE", _PATH, _STATE, _UNSAFE, _UNAVAILABLE, query=UnsignQuery)
     async def unsign_zone(self, call: Call) -> Reply:
         """Stop signing a zone.
 
         Returns 409 `ds_present` until the DS record has been removed from the parent zone and its
         TTL has passed.
         """
-        origin, force = origin_of(call), is_set(call.query.force)
+        origin, force = path_origin(call), is_set(call.query.force)
         when_safe = is_set(call.query.when_safe)
         if force and when_safe:
             message = "force and when_safe cannot be used together"
@@ -125,36 +125,36 @@ class DnssecApi(Endpoints, tag="zones"):
         def unsign(dns: Nameserver) -> Awaitable[None]:
             return dns.keys.withdraw(origin) if when_safe else dns.keys.unsign(origin, force=force)
 
-        return await self._take(call, "zone.unsign", unsign)
+        return await self._run_step(call, "zone.unsign", unsign)
 
-    async def _take(
+    async def _run_step(
         self, call: Call, action: str, step: Callable[[Nameserver], Awaitable[None]]
     ) -> Reply:
-        origin = origin_of(call)
+        origin = path_origin(call)
 
         async def attempt(dns: Nameserver) -> None:
-            before = self._shown(origin)
+            before = self._signing_json(origin)
             await step(dns)
-            if (after := self._shown(origin)) != before:
+            if (after := self._signing_json(origin)) != before:
                 subject = {"zone": text_of(origin)}
                 if is_set(call.query.force):
                     subject["force"] = "true"
-                await self._audit.note(
+                await self._audit.record(
                     call.service, call.request_id, action, subject, before, after
                 )
 
-        await self._writes.take_step(origin, attempt)
+        await self._writes.run_key_step(origin, attempt)
         # Run the next step now instead of in the background, so the response can give its date.
         with contextlib.suppress(TimeoutError, Conflict, StateUnavailable, UnsafeStep):
-            async with asyncio.timeout(_FIRST_STEP):
-                await self._writes.known().keys.step(origin)
-        return Reply(self._shown(origin))
+            async with asyncio.timeout(_FIRST_STEP_TIMEOUT):
+                await self._writes.loaded().keys.step(origin)
+        return Reply(self._signing_json(origin))
 
     @endpoint(
         "GET",
         "/api/v3/dns/zones/{zone}/check",
         ResponseSpec(200, "The results from each name server.", ZoneCheck),
-        _AWAY,
+        _UNAVAILABLE,
     )
     async def check_zone(self, call: Call) -> Reply:
         """Check a zone's name servers.
@@ -162,54 +162,54 @@ class DnssecApi(Endpoints, tag="zones"):
         Queries each name server for the zone's serial, and each parent name server for the DS
         record.
         """
-        origin, dns = origin_of(call), self._writes.known()
+        origin, dns = path_origin(call), self._writes.loaded()
         zone, survey = self._zone(origin), dns.keys.survey
-        (secondaries, named), parent = await asyncio.gather(
+        (secondaries, listed), parent = await asyncio.gather(
             survey.serials(zone), survey.parent(origin)
         )
-        dns.hasten(origin)
-        now = self._zone(origin)
+        dns.check_soon(origin)
+        current = self._zone(origin)
         servers = [
-            {"server": server, "serial": said.serial, "error": _serial_fault(said, zone, now)}
-            for server, said in (named | secondaries).items()
+            {"server": server, "serial": response.serial, "error": _serial_error(response, zone, current)}
+            for server, response in (listed | secondaries).items()
         ]
-        above = [
+        parent_results = [
             {
                 "server": server,
-                "key_tags": sorted({int.from_bytes(ds[:2]) for ds in said.ds}),
-                "error": _ds_fault(said, now),
+                "key_tags": sorted({int.from_bytes(ds[:2]) for ds in response.ds}),
+                "error": _ds_error(response, current),
             }
-            for server, said in parent.items()
+            for server, response in parent.items()
         ]
-        problems = [f"{one['server']} {one['error']}" for one in servers if one["error"]]
+        problems = [f"{result['server']} {result['error']}" for result in servers if result["error"]]
         problems += [
-            f"parent server {one['server']} {one['error']}" for one in above if one["error"]
+            f"parent server {result['server']} {result['error']}" for result in parent_results if result["error"]
         ]
-        problems += _own_problems(dns, now, parent_found=bool(parent))
-        body = {"serial": zone.serial, "servers": servers, "parent": above, "problems": problems}
-        return Reply({**body, "dnssec": self._shown(origin)})
+        problems += _local_problems(dns, current, parent_found=bool(parent))
+        body = {"serial": zone.serial, "servers": servers, "parent": parent_results, "problems": problems}
+        return Reply({**body, "dnssec": self._signing_json(origin)})
 
     def _zone(self, origin: bytes) -> Zone:
-        zone = self._writes.known().zones.catalog.zones.get(origin)
+        zone = self._writes.loaded().zones.catalog.zones.get(origin)
         if zone is None:
             raise unknown_zone(origin)
         return zone
 
-    def _shown(self, origin: bytes) -> dict[str, Any]:
-        zone, dns = self._zone(origin), self._writes.known()
-        signing, ours = dns.keys.signing(origin), own_parent(dns.zones.catalog, origin) is not None
+    def _signing_json(self, origin: bytes) -> dict[str, Any]:
+        zone, dns = self._zone(origin), self._writes.loaded()
+        signing, parent_is_hosted = dns.keys.signing(origin), local_parent_zone(dns.zones.catalog, origin) is not None
         return {
             "zone": text_of(origin),
             "state": SigningState.UNSIGNED if signing is None else signing.state,
             "keys": []
             if signing is None
             else [_key_json(origin, key, wanted=key is signing.wanted) for key in signing.keys],
-            "parent_managed": ours,
+            "parent_managed": parent_is_hosted,
             "renews_at": signing and rfc3339(signing.renewed + WEEK),
             "expires_at": rfc3339(zone.signer.validity[1])
             if isinstance(zone, SignedZone)
             else None,
-            "next_step": signing and next_step(signing, dns.keys.wall(), own_parent=ours),
+            "next_step": signing and next_step(signing, dns.keys.clock(), own_parent=parent_is_hosted),
         }
 
 
@@ -228,33 +228,33 @@ def _key_json(origin: bytes, key: ZoneKey, *, wanted: bool) -> dict[str, Any]:
     }
 
 
-def _silence(said: DnsAnswer) -> str:
-    known = {"timeout": "does not answer", "no address": "has no public address"}
-    return known.get(said.rcode, f"does not serve the zone ({said.rcode})")
+def _describe_failure(response: DnsAnswer) -> str:
+    messages = {"timeout": "does not answer", "no address": "has no public address"}
+    return messages.get(response.rcode, f"does not serve the zone ({response.rcode})")
 
 
-def _serial_fault(said: DnsAnswer, before: Zone, after: Zone) -> str | None:
+def _serial_error(response: DnsAnswer, before: Zone, after: Zone) -> str | None:
     """Compare a server's serial with the zone versions active before and after the query."""
-    if said.serial is None:
-        return _silence(said)
-    if is_higher(said.serial, after.serial):
+    if response.serial is None:
+        return _describe_failure(response)
+    if is_higher(response.serial, after.serial):
         return "has a higher serial than this gateway"
-    return "is behind" if is_higher(before.serial, said.serial) else None
+    return "is behind" if is_higher(before.serial, response.serial) else None
 
 
-def _ds_fault(said: DnsAnswer, zone: Zone) -> str | None:
-    if not said.answers:
-        return _silence(said)
+def _ds_error(response: DnsAnswer, zone: Zone) -> str | None:
+    if not response.is_definitive:
+        return _describe_failure(response)
     dnskeys = zone.signer.dnskeys if isinstance(zone, SignedZone) else ()
-    fitting = any(matches(zone.origin, key, ds) for key in dnskeys for ds in said.ds)
-    return _NO_KEY if said.ds and not fitting else None
+    has_match = any(matches(zone.origin, key, ds) for key in dnskeys for ds in response.ds)
+    return _NO_KEY if response.ds and not has_match else None
 
 
-def _own_problems(dns: Nameserver, zone: Zone, *, parent_found: bool) -> Iterator[str]:
-    if fault := dns.zones.faults.get(zone.origin):
-        yield f"the latest version of the zone could not be applied: {fault}"
+def _local_problems(dns: Nameserver, zone: Zone, *, parent_found: bool) -> Iterator[str]:
+    if error := dns.zones.errors.get(zone.origin):
+        yield f"the latest version of the zone could not be applied: {error}"
     if isinstance(zone, SignedZone):
         if not parent_found:
             yield "cannot find the parent zone's name servers; check domains.resolvers"
-        if zone.signing.is_overdue(dns.keys.wall()):
+        if zone.signing.is_overdue(dns.keys.clock()):
             yield "the signatures were not renewed in time; see smartgw status"

@@ -15,7 +15,7 @@ from pydantic import Field
 from smartgw.control.api.models import Model, NextCursor, Page, StoredObject, StoredPage, Time
 from smartgw.control.api.operations import Call
 from smartgw.control.api.resources import etag_of, updated_at
-from smartgw.control.api.responses import ApiError, BadBody, Fault, Faults, parameter
+from smartgw.control.api.responses import ApiError, BadBody, BodyError, BodyErrors, parameter
 from smartgw.features.dns.api.resolve import Flag
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.service import Nameserver
@@ -36,7 +36,7 @@ from smartgw_dns.zones.records import (
     read_type,
 )
 from smartgw_dns.zones.zone import (
-    LONGEST,
+    MAX_NAME_BYTES,
     NS,
     ROOT,
     SOA,
@@ -162,8 +162,8 @@ class ZoneCheck(Model):
     problems: list[str] = Field(examples=[[]], description="The problems found, if any.")
 
 
-MOST_RECORDS = 1_000
-MOST_CHANGES = 1_000
+MAX_RRSET_RECORDS = 1_000
+MAX_CHANGES = 1_000
 
 Name = Annotated[str, Field(min_length=1, max_length=1_100)]
 TypeName = Annotated[str, Field(min_length=1, max_length=20)]
@@ -302,7 +302,7 @@ class RRsetWrite(Model):
 
     ttl: Seconds = Field(examples=[300])
     rdata: list[Rdata] = Field(
-        min_length=1, max_length=MOST_RECORDS, examples=[["192.0.2.10"]], description=_RDATA_TEXT
+        min_length=1, max_length=MAX_RRSET_RECORDS, examples=[["192.0.2.10"]], description=_RDATA_TEXT
     )
 
 
@@ -316,7 +316,7 @@ class RRsetChange(Model):
         examples=[300],
         description="The TTL in seconds. Required when `rdata` is set.",
     )
-    rdata: Annotated[list[Rdata], Field(min_length=1, max_length=MOST_RECORDS)] | None = Field(
+    rdata: Annotated[list[Rdata], Field(min_length=1, max_length=MAX_RRSET_RECORDS)] | None = Field(
         examples=[["192.0.2.10"]], description=_RDATA_TEXT
     )
 
@@ -324,7 +324,7 @@ class RRsetChange(Model):
 class Changes(Model):
     """A list of changes that are applied to a zone atomically."""
 
-    changes: list[RRsetChange] = Field(min_length=1, max_length=MOST_CHANGES)
+    changes: list[RRsetChange] = Field(min_length=1, max_length=MAX_CHANGES)
 
 
 class AppWildcards(Model):
@@ -422,36 +422,36 @@ class ZoneWriteResults(Model):
 
 T = TypeVar("T")
 
-MOST_ADVICE: Final = 100
-MOST_PAGE: Final = 256 << 10
+MAX_ADVICE: Final = 100
+MAX_PAGE_BYTES: Final = 256 << 10
 """Maximum size of a page in bytes of rdata."""
 SOA_TIMES: Final = ("refresh", "retry", "expire", "minimum")
-Place = tuple[tuple[bytes, ...], int]
+RRsetPosition = tuple[tuple[bytes, ...], int]
 """The position of a record set in canonical order: name, then type."""
 
 
 # ---- request parsing ----
 
 
-def origin_of(call: Call) -> bytes:
+def path_origin(call: Call) -> bytes:
     """Return the zone origin from the request path, in wire format. Raises ApiError."""
     return parameter(read_name, absolute(call.path["zone"]), "zone").lower()
 
 
-def place_of(call: Call) -> tuple[bytes, int]:
+def path_rrset(call: Call) -> tuple[bytes, int]:
     """Return the name and type of the record set in the path."""
     owner = parameter(read_name, absolute(call.path["name"]), "name")
     return owner, parameter(read_type, call.path["type"], "type")
 
 
-def servers_of(names: Iterable[str]) -> list[bytes]:
+def parse_nameservers(names: Iterable[str]) -> list[bytes]:
     """Parse the name servers in a request body. Raises BadBody."""
-    faults, found = Faults(), []
+    errors, servers = BodyErrors(), []
     for number, name in enumerate(names):
-        with faults:
-            found.append(_read(read_name, name, f"/nameservers/{number}"))
-    faults.tell()
-    return found
+        with errors:
+            servers.append(_read(read_name, name, f"/nameservers/{number}"))
+    errors.raise_if_any()
+    return servers
 
 
 def _read(read: Callable[[str], T], text: str, pointer: str) -> T:
@@ -461,76 +461,76 @@ def _read(read: Callable[[str], T], text: str, pointer: str) -> T:
         raise BadBody((pointer, str(error))) from None
 
 
-def change_of(wanted: RRsetChange, pointer: str) -> Change:
+def parse_change(change: RRsetChange, pointer: str) -> Change:
     """Parse one entry in a list of changes. Raises BadBody."""
-    if wanted.rdata is None:
-        faults = Faults()
-        with faults:
-            owner = _read(read_name, wanted.name, f"{pointer}/name")
-        with faults:
-            rdtype = _read(read_type, wanted.type, f"{pointer}/type")
-        faults.tell()
+    if change.rdata is None:
+        errors = BodyErrors()
+        with errors:
+            owner = _read(read_name, change.name, f"{pointer}/name")
+        with errors:
+            rdtype = _read(read_type, change.type, f"{pointer}/type")
+        errors.raise_if_any()
         return Change(owner, rdtype, rrset=None)
-    if wanted.ttl is None:
-        others = _each_fault(wanted.name, wanted.type, wanted.rdata, pointer)
-        raise BadBody((f"{pointer}/ttl", "is required when rdata is set"), *others)
-    return rrset_of(wanted.name, wanted.type, wanted.ttl, wanted.rdata, pointer)
+    if change.ttl is None:
+        other_errors = _rrset_errors(change.name, change.type, change.rdata, pointer)
+        raise BadBody((f"{pointer}/ttl", "is required when rdata is set"), *other_errors)
+    return parse_rrset(change.name, change.type, change.ttl, change.rdata, pointer)
 
 
-def rrset_of(name: str, rdtype: str, ttl: int, rdata: Sequence[str], pointer: str) -> Change:
+def parse_rrset(name: str, rdtype: str, ttl: int, rdata: Sequence[str], pointer: str) -> Change:
     """Return the change that sets these records. Raises BadBody."""
     try:
         return read_rrset(name, rdtype, ttl, rdata)
     except RecordRefused as error:
-        found = _each_fault(name, rdtype, rdata, pointer)
-        raise BadBody(*found or [(f"{pointer}/{error.field}", str(error))]) from None
+        errors = _rrset_errors(name, rdtype, rdata, pointer)
+        raise BadBody(*errors or [(f"{pointer}/{error.field}", str(error))]) from None
 
 
-def _each_fault(name: str, rdtype: str, rdata: Sequence[str], pointer: str) -> list[Fault]:
+def _rrset_errors(name: str, rdtype: str, rdata: Sequence[str], pointer: str) -> list[BodyError]:
     """Return all validation errors in a record set, including one per invalid record."""
-    found: list[Fault] = []
+    errors: list[BodyError] = []
 
-    def look(read: Callable[[str], object], text: str, where: str) -> None:
+    def validate(read: Callable[[str], object], text: str, field_name: str) -> None:
         try:
             read(text)
         except RecordRefused as error:
-            found.append((f"{pointer}/{where}", str(error)))
+            errors.append((f"{pointer}/{field_name}", str(error)))
 
-    look(read_name, name, "name")
+    validate(read_name, name, "name")
     try:
         code = read_type(rdtype)
     except RecordRefused as error:
-        return [*found, (f"{pointer}/type", str(error))]
+        return [*errors, (f"{pointer}/type", str(error))]
     for number, text in enumerate(rdata):
-        look(partial(read_rdata, code), text, f"rdata/{number}")
-    return found
+        validate(partial(read_rdata, code), text, f"rdata/{number}")
+    return errors
 
 
-def contact_of(text: str | None, origin: bytes) -> bytes:
+def parse_contact(text: str | None, origin: bytes) -> bytes:
     """Convert an email address or domain name to the SOA contact format (RFC 1035 8)."""
     if text is None:
-        return b"\x0ahostmaster" + origin if len(origin) + 11 <= LONGEST else origin
+        return b"\x0ahostmaster" + origin if len(origin) + 11 <= MAX_NAME_BYTES else origin
     local, at, domain = text.rpartition("@")
     if at:
         text = f"{local.replace('.', chr(92) + '.')}.{absolute(domain)}"
     return _read(read_name, text, "/contact")
 
 
-def addresses_of(texts: Sequence[str]) -> dict[int, tuple[bytes, ...]]:
+def parse_addresses(texts: Sequence[str]) -> dict[int, tuple[bytes, ...]]:
     """Return the rdata of A and AAAA records, without duplicates. Raises ApiError."""
-    found: dict[int, list[bytes]] = {A: [], AAAA: []}
-    faults = Faults()
+    by_type: dict[int, list[bytes]] = {A: [], AAAA: []}
+    errors = BodyErrors()
     for number, text in enumerate(texts):
         rdtype = AAAA if ":" in text else A
-        with faults:
+        with errors:
             rdata = _read(partial(read_rdata, rdtype), text, f"/addresses/{number}")
-            if rdata not in found[rdtype]:
-                found[rdtype].append(rdata)
-    faults.tell()
-    return {rdtype: tuple(rdatas) for rdtype, rdatas in found.items()}
+            if rdata not in by_type[rdtype]:
+                by_type[rdtype].append(rdata)
+    errors.raise_if_any()
+    return {rdtype: tuple(rdatas) for rdtype, rdatas in by_type.items()}
 
 
-def is_dry(call: Call) -> bool:
+def is_dry_run(call: Call) -> bool:
     """Return whether the request is a dry run."""
     query: DryRun = call.query
     return is_set(query.dry_run)
@@ -544,7 +544,7 @@ def is_set(flag: str) -> bool:
 # ---- building zones ----
 
 
-def apex(
+def apex_records(
     origin: bytes,
     servers: Iterable[bytes],
     contact: bytes,
@@ -561,36 +561,36 @@ def apex(
     ]
 
 
-def zone_of_file(text: str, origin: bytes, present: Zone | None) -> tuple[Zone, list[Finding]]:
+def parse_zone_file(text: str, origin: bytes, current: Zone | None) -> tuple[Zone, list[Finding]]:
     """Parse a zone file, and return the zone with any warnings. Raises ApiError.
 
     `current` is the zone that the file replaces, if any.
     """
     try:
-        zone = provider_files.read(text, origin, present)
+        zone = provider_files.read(text, origin, current)
     except MasterRefused as error:
-        more: dict[str, object] = {"line": error.line}
-        if error.why is not None:
-            more["rule"] = error.why.value
-        raise ApiError(400, "bad_zone_file", str(error), more=more) from None
+        details: dict[str, object] = {"line": error.line}
+        if error.rule is not None:
+            details["rule"] = error.rule.value
+        raise ApiError(400, "bad_zone_file", str(error), extra_fields=details) from None
     advice = []
     for finding in lint(zone):
         advice.append(finding)
-        if len(advice) == MOST_ADVICE:
+        if len(advice) == MAX_ADVICE:
             break
     return zone, advice
 
 
-def following(before: Zone, wanted: Zone) -> Zone:
+def next_version(before: Zone, proposed: Zone) -> Zone:
     """Return the new version of a zone, raising its serial if it is not already higher.
 
     If neither the serial nor the records have changed, the old version is returned.
     """
-    if is_higher(wanted.serial, before.serial):
-        return wanted
-    if not difference(before, edit_serial(wanted, before.serial)):
+    if is_higher(proposed.serial, before.serial):
+        return proposed
+    if not difference(before, edit_serial(proposed, before.serial)):
         return before
-    return edit_serial(wanted, next_serial(before.serial))
+    return edit_serial(proposed, next_serial(before.serial))
 
 
 def master_file(zone: Zone) -> bytes:
@@ -601,7 +601,7 @@ def master_file(zone: Zone) -> bytes:
 # ---- responses ----
 
 
-def brief(version: Version, dns: Nameserver) -> dict[str, Any]:
+def zone_summary(version: Version, dns: Nameserver) -> dict[str, Any]:
     """Return a zone's summary for list responses."""
     zone = version.zone
     return {
@@ -609,7 +609,7 @@ def brief(version: Version, dns: Nameserver) -> dict[str, Any]:
         "serial": zone.serial,
         "records": zone.records,
         "dnssec": version.signed.signing.state if version.signed else SigningState.UNSIGNED,
-        "secondaries": [*dns.secondaries.of_zone(zone.origin)] if dns.secondaries else [],
+        "secondaries": [*dns.secondaries.zone_status(zone.origin)] if dns.secondaries else [],
         "etag": etag_of(version.head),
         "updated_at": updated_at(version.head),
     }
@@ -623,7 +623,7 @@ def zone_json(version: Version, dns: Nameserver) -> dict[str, Any]:
     assert servers is not None
     words = rdata_text(SOA, soa.rdatas[0]).split(" ")
     return {
-        **brief(version, dns),
+        **zone_summary(version, dns),
         "nameservers": [rdata_text(NS, rdata) for rdata in servers.rdatas],
         "contact": words[1],
         "ttl": soa.ttl,
@@ -631,9 +631,9 @@ def zone_json(version: Version, dns: Nameserver) -> dict[str, Any]:
     }
 
 
-def rrsets_json(found: Iterable[tuple[bytes, RRset]]) -> list[dict[str, Any]]:
+def rrsets_json(rrsets: Iterable[tuple[bytes, RRset]]) -> list[dict[str, Any]]:
     """Return record sets as JSON."""
-    return [rrset_json(owner, rrset) for owner, rrset in found]
+    return [rrset_json(owner, rrset) for owner, rrset in rrsets]
 
 
 def rrset_json(owner: bytes, rrset: RRset) -> dict[str, Any]:
@@ -646,8 +646,8 @@ def rrset_json(owner: bytes, rrset: RRset) -> dict[str, Any]:
     }
 
 
-def page_of(
-    zone: Zone, name: bytes | None, rdtype: int | None, after: Place | None, limit: int
+def rrset_page(
+    zone: Zone, name: bytes | None, rdtype: int | None, after: RRsetPosition | None, limit: int
 ) -> tuple[list[tuple[bytes, RRset]], bool]:
     """Return the record sets after `after` in canonical order, and whether there are more."""
     if name is not None:
@@ -655,30 +655,30 @@ def page_of(
         entries = [] if entry is None else [(name.lower(), entry)]
     else:
         entries = list(zone.entries.items())
-    found = (
+    candidates = (
         ((order(key), rrset.rdtype), entry.owner, rrset)
         for key, entry in entries
         for rrset in entry.rrsets
         if rdtype in (None, rrset.rdtype)
     )
-    behind = (one for one in found if after is None or one[0] > after)
+    remaining = (item for item in candidates if after is None or item[0] > after)
     page = [
         (owner, rrset)
-        for _, owner, rrset in heapq.nsmallest(limit + 1, behind, key=lambda one: one[0])
+        for _, owner, rrset in heapq.nsmallest(limit + 1, remaining, key=lambda item: item[0])
     ]
-    octets = accumulate(sum(map(len, rrset.rdatas)) for _, rrset in page)
-    fitting = max(1, sum(size <= MOST_PAGE for size in octets))
-    shown = page[: min(limit, fitting)]
-    return shown, len(shown) < len(page)
+    sizes = accumulate(sum(map(len, rrset.rdatas)) for _, rrset in page)
+    max_count = max(1, sum(size <= MAX_PAGE_BYTES for size in sizes))
+    selected = page[: min(limit, max_count)]
+    return selected, len(selected) < len(page)
 
 
-def cursor_of(owner: bytes, rrset: RRset) -> str:
+def encode_cursor(owner: bytes, rrset: RRset) -> str:
     """Return the cursor for the page that starts after this record set."""
     name = base64.b32hexencode(owner.lower()).decode().rstrip("=").lower()
     return f"{name}.{rrset.rdtype}"
 
 
-def place_behind(text: str) -> Place | None:
+def decode_cursor(text: str) -> RRsetPosition | None:
     """Parse a cursor. Raises ApiError."""
     if not text:
         return None
@@ -693,7 +693,7 @@ def place_behind(text: str) -> Place | None:
         raise ApiError(400, "bad_parameter", message, parameter="cursor") from None
 
 
-def subject_of(owner: bytes, rdtype: int) -> dict[str, str]:
+def audit_subject(owner: bytes, rdtype: int) -> dict[str, str]:
     """Return the identity of a record set for the audit log."""
     return {"name": text_of(owner), "type": type_text(rdtype)}
 

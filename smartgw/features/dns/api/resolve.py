@@ -23,16 +23,16 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.quotas import CLIENT, Metering
-from smartgw.control.api.responses import ApiError, BadBody, Faults
+from smartgw.control.api.responses import ApiError, BadBody, BodyErrors
 from smartgw.features.dns.service import Nameserver
 from smartgw.proxy.auth.jwt import Role
-from smartgw_dns.doh_json import answer_json, kept_seconds, message_json, wire_kept_seconds
+from smartgw_dns.doh_json import answer_json, cache_seconds, message_json, wire_cache_seconds
 from smartgw_dns.forwarder import Forwarder, reply
 from smartgw_dns.query import IN, read
-from smartgw_dns.zones.catalog import NOT_ASKED
+from smartgw_dns.zones.catalog import META_TYPES
 from smartgw_dns.zones.records import RecordRefused, absolute, read_name, read_question_type
 
-MOST_QUERIES = 10
+MAX_BATCH_QUERIES = 10
 Text = Annotated[str, Field(min_length=1, max_length=1_100)]
 _NAME_TEXT = "A fully qualified domain name. The trailing dot is optional."
 _TYPE_TEXT = "A record type such as `A`, `TXT` or `TYPE65280`, or its number."
@@ -68,7 +68,7 @@ class Batch(Model):
 
     queries: list[DnsQuestion] = Field(
         min_length=1,
-        max_length=MOST_QUERIES,
+        max_length=MAX_BATCH_QUERIES,
         examples=[[{"name": "shop.smart-app.example", "type": "A"}]],
     )
 
@@ -121,9 +121,9 @@ class WireQuery(Model):
 
 
 WIRE = "application/dns-message"
-_MOST_WIRE = 65_535
+_MAX_MESSAGE_BYTES = 65_535
 _RA = 0x80
-_AWAY = ResponseSpec(
+_UNAVAILABLE = ResponseSpec(
     503, "Zones or rate limit counters are unavailable. The query was not charged.", Error
 )
 _TEXT = (
@@ -144,23 +144,23 @@ class Resolve(Endpoints, tag="dns"):
         "GET",
         "/api/v3/dns/resolve",
         ResponseSpec(200, "The DNS answer, regardless of its response code.", DohAnswer),
-        _AWAY,
+        _UNAVAILABLE,
         description=f"{_TEXT} Costs one query.",
         access=Access.SIGNED_IN,
         metered=True,
     )
     async def resolve(self, call: Call, query: ResolveQuery) -> Reply:
         """Resolve a DNS name."""
-        qname, rdtype = _question(query, parameters=True)
-        dns, forwarder = await self._paid(call, 1)
-        shown = await _answer(dns, forwarder, qname, rdtype)
-        return Reply(shown, fields=_cached([kept_seconds(shown)]))
+        qname, rdtype = _parse_question(query, parameters=True)
+        dns, forwarder = await self._charge(call, 1)
+        result = await _answer(dns, forwarder, qname, rdtype)
+        return Reply(result, headers=_cache_headers([cache_seconds(result)]))
 
     @endpoint(
         "POST",
         "/api/v3/dns/resolve/batch",
         ResponseSpec(200, "The answers, in the order of the questions.", DohAnswers),
-        _AWAY,
+        _UNAVAILABLE,
         description=(
             f"{_TEXT} Each question costs one query, and the batch is charged in full or rejected."
         ),
@@ -170,20 +170,20 @@ class Resolve(Endpoints, tag="dns"):
     )
     async def resolve_batch(self, call: Call, body: Batch) -> Reply:
         """Resolve up to ten DNS names."""
-        faults, questions = Faults(), []
+        errors, questions = BodyErrors(), []
         for number, query in enumerate(body.queries):
-            with faults:
-                questions.append(_question(query, pointer=f"/queries/{number}"))
-        faults.tell()
-        dns, forwarder = await self._paid(call, len(questions))
-        results = await asyncio.gather(*(_answer(dns, forwarder, *one) for one in questions))
-        return Reply({"results": results}, fields=_cached(map(kept_seconds, results)))
+            with errors:
+                questions.append(_parse_question(query, pointer=f"/queries/{number}"))
+        errors.raise_if_any()
+        dns, forwarder = await self._charge(call, len(questions))
+        results = await asyncio.gather(*(_answer(dns, forwarder, *question) for question in questions))
+        return Reply({"results": results}, headers=_cache_headers(map(cache_seconds, results)))
 
     @endpoint(
         "GET",
         "/dns-query",
         ResponseSpec(200, "The DNS response message."),
-        _AWAY,
+        _UNAVAILABLE,
         description=f"RFC 8484. {_TEXT} Costs one query.",
         access=Access.SIGNED_IN,
         media_type=WIRE,
@@ -196,43 +196,43 @@ class Resolve(Endpoints, tag="dns"):
         except binascii.Error:
             message = "the dns parameter must be base64url without padding"
             raise ApiError(400, "bad_parameter", message, parameter="dns") from None
-        return await self._wire(call, packet)
+        return await self._answer_message(call, packet)
 
     @endpoint(
         "POST",
         "/dns-query",
         ResponseSpec(200, "The DNS response message."),
-        _AWAY,
+        _UNAVAILABLE,
         description=f"RFC 8484. {_TEXT} Costs one query.",
         access=Access.SIGNED_IN,
         media_type=WIRE,
         takes=(WIRE,),
-        most=_MOST_WIRE,
+        most=_MAX_MESSAGE_BYTES,
         metered=True,
         stateless=True,
     )
     async def dns_query_post(self, call: Call) -> web.Response:
         """Answer a DNS message sent in the request body."""
-        return await self._wire(call, call.body)
+        return await self._answer_message(call, call.body)
 
-    async def _wire(self, call: Call, packet: bytes) -> web.Response:
+    async def _answer_message(self, call: Call, packet: bytes) -> web.Response:
         query = read(packet)
-        if query is None or len(packet) > _MOST_WIRE:
+        if query is None or len(packet) > _MAX_MESSAGE_BYTES:
             raise ApiError(400, "bad_query", "the request does not contain a valid DNS query")
-        dns, forwarder = await self._paid(call, 1)
-        made = None
-        plain = not query.error and query.qname and query.qclass == IN
-        if forwarder and plain and _is_foreign(dns, query.qname, query.qtype):
-            told = await forwarder.resolve(dns.zones.catalog, query.qname, query.qtype)
-            made = reply(packet, told)
-        if made is None:
-            made = dns.responder.answer(query, call.request[CLIENT])
+        dns, forwarder = await self._charge(call, 1)
+        response = None
+        is_standard = not query.error and query.qname and query.qclass == IN
+        if forwarder and is_standard and _is_forwardable(dns, query.qname, query.qtype):
+            forwarded = await forwarder.resolve(dns.zones.catalog, query.qname, query.qtype)
+            response = reply(packet, forwarded)
+        if response is None:
+            response = dns.responder.answer(query, call.request[CLIENT])
             if forwarder:
-                made = made[:3] + bytes((made[3] | _RA,)) + made[4:]
-        fields = _cached([wire_kept_seconds(made)])
-        return web.Response(body=made, content_type=WIRE, headers=fields)
+                response = response[:3] + bytes((response[3] | _RA,)) + response[4:]
+        headers = _cache_headers([wire_cache_seconds(response)])
+        return web.Response(body=response, content_type=WIRE, headers=headers)
 
-    async def _paid(self, call: Call, queries: int) -> tuple[Nameserver, Forwarder | None]:
+    async def _charge(self, call: Call, queries: int) -> tuple[Nameserver, Forwarder | None]:
         """Charge the caller, and return the DNS server and the forwarder it may use, if any.
 
         Raises:
@@ -242,7 +242,7 @@ class Resolve(Endpoints, tag="dns"):
         assert caller is not None, "the caller must be authenticated"
         if not dns.known:
             message = "DNS zones are still loading; try again shortly"
-            raise ApiError(503, "zones_unavailable", message, fields={"Retry-After": "1"})
+            raise ApiError(503, "zones_unavailable", message, headers={"Retry-After": "1"})
         await self._metering.charge(call.request, caller, queries)
         dns.resolved[caller.role] += queries
         return dns, dns.forwarder if caller.role is Role.SERVICE else None
@@ -251,34 +251,34 @@ class Resolve(Endpoints, tag="dns"):
 async def _answer(
     dns: Nameserver, forwarder: Forwarder | None, qname: bytes, rdtype: int
 ) -> dict[str, Any]:
-    if forwarder is not None and _is_foreign(dns, qname, rdtype):
-        told = await forwarder.resolve(dns.zones.catalog, qname, rdtype)
-        return message_json(qname, rdtype, told)
+    if forwarder is not None and _is_forwardable(dns, qname, rdtype):
+        forwarded = await forwarder.resolve(dns.zones.catalog, qname, rdtype)
+        return message_json(qname, rdtype, forwarded)
     answer = dns.zones.catalog.lookup_wire(qname, rdtype)
     return answer_json(qname, rdtype, answer, recursion=forwarder is not None)
 
 
-def _is_foreign(dns: Nameserver, qname: bytes, rdtype: int) -> bool:
+def _is_forwardable(dns: Nameserver, qname: bytes, rdtype: int) -> bool:
     """Return whether a query may be forwarded. Queries for hosted zones never are."""
-    return rdtype not in NOT_ASKED and dns.zones.catalog.find(qname.lower(), rdtype) is None
+    return rdtype not in META_TYPES and dns.zones.catalog.find(qname.lower(), rdtype) is None
 
 
-def _question(
-    asked: DnsQuestion, *, pointer: str = "", parameters: bool = False
+def _parse_question(
+    question: DnsQuestion, *, pointer: str = "", parameters: bool = False
 ) -> tuple[bytes, int]:
     """Parse a question's name and type. Raises an ApiError that identifies the invalid one."""
     try:
-        return read_name(absolute(asked.name)), read_question_type(asked.type)
+        return read_name(absolute(question.name)), read_question_type(question.type)
     except RecordRefused as error:
         if parameters:
             raise ApiError(400, "bad_parameter", str(error), parameter=error.field) from None
         raise BadBody((f"{pointer}/{error.field}", str(error))) from None
 
 
-def _cached(seconds: Iterable[int | None]) -> dict[str, str]:
+def _cache_headers(seconds: Iterable[int | None]) -> dict[str, str]:
     """Return headers that allow private caching for the lowest of these TTLs (RFC 8484 5.1)."""
-    found = list(seconds)
-    known = [each for each in found if each is not None]
-    if len(known) < len(found):
+    ttls = list(seconds)
+    cacheable = [ttl for ttl in ttls if ttl is not None]
+    if len(cacheable) < len(ttls):
         return {"Cache-Control": "no-store"}
-    return {"Cache-Control": f"private, max-age={min(known)}", "Vary": "Authorization"}
+    return {"Cache-Control": f"private, max-age={min(cacheable)}", "Vary": "Authorization"}

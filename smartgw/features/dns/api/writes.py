@@ -26,10 +26,10 @@ from smartgw.control.api.resources import (
     newer_version,
     no_state,
     not_stored,
-    tags_of,
+    conditional_tags,
     unavailable,
 )
-from smartgw.control.api.responses import ApiError, Tags, holds
+from smartgw.control.api.responses import ApiError, Tags, preconditions_hold
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.records import ZoneHead, head_key, part_key
 from smartgw.features.dns.service import Nameserver
@@ -41,12 +41,12 @@ from smartgw_dns.dnssec.signed_zone import (
     check_children,
     check_delegation,
     check_signable,
-    own_parent,
+    local_parent_zone,
 )
 from smartgw_dns.dnssec.signing import UnsafeStep
-from smartgw_dns.doh_json import differences_json, octets_of
+from smartgw_dns.doh_json import differences_json, difference_size
 from smartgw_dns.zones.catalog import DS, Catalog
-from smartgw_dns.zones.changes import Differences, compare, compare_whole
+from smartgw_dns.zones.changes import Differences, compare, compare_zone_presence
 from smartgw_dns.zones.edits import Change, EditRefused, difference, edit
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.zone import DNAME, NS, Zone, text_of
@@ -54,22 +54,22 @@ from smartgw_dns.zones.zone import DNAME, NS, Zone, text_of
 P = ParamSpec("P")
 T = TypeVar("T")
 
-LARGE: Final = 2_000
+LARGE_ZONE_RECORDS: Final = 2_000
 """Zones with more records are processed in a thread."""
-_MANY: Final = 50
+_MAX_INLINE_ANSWERS: Final = 50
 """Above this many changed answers (100 us each), the response is built in a thread."""
-_LONG: Final = 20_000
+_MAX_INLINE_BYTES: Final = 20_000
 """The same threshold in bytes of rdata, which take about 1 ms per 1,000 bytes."""
-_NOTED: Final = 10
+_MAX_AUDITED_ANSWERS: Final = 10
 """The maximum number of direct and of indirect answer changes in an audit log entry."""
-_ATTEMPTS: Final = 6
-_CATCH_UP: Final = 2.0
+_MAX_ATTEMPTS: Final = 6
+_CATCH_UP_TIMEOUT: Final = 2.0
 """Seconds to wait for a concurrent change before the next attempt."""
-_TURN: Final = 5.0
+_LOCK_TIMEOUT: Final = 5.0
 """Maximum time that a write waits for earlier writes to the same zone."""
-_NOTHING: Final = Differences((), (), complete=True)
+_NO_CHANGES: Final = Differences((), (), complete=True)
 _CONTENDED: Final = "the zone kept changing concurrently, so nothing was stored; try again"
-_UNKNOWN: Final = "DNS zones are not loaded yet because NATS has not been reachable"
+_NOT_LOADED: Final = "DNS zones are not loaded yet because NATS has not been reachable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,7 @@ class _Attempt:
     plan: Plan
     large: bool
     ends_signing: bool = False
-    effects: Differences = _NOTHING
+    effects: Differences = _NO_CHANGES
 
 
 class ZoneWrites:
@@ -142,28 +142,28 @@ class ZoneWrites:
     def __init__(self, dns: Callable[[], Nameserver], audit: Audit) -> None:
         self._dns = dns
         self._audit = audit
-        self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
-    def known(self) -> Nameserver:
+    def loaded(self) -> Nameserver:
         """Return the DNS server once its zones are loaded. Raises ApiError before that."""
         dns = self._dns()
         if dns.store is None:
             raise no_state()
         if not dns.known:
-            raise unavailable(f"{_UNKNOWN}; try again")
+            raise unavailable(f"{_NOT_LOADED}; try again")
         return dns
 
     def _writable(self) -> Nameserver:
         dns = self._dns()
         if dns.store is not None and not dns.known:
-            raise not_stored(StateUnavailable(_UNKNOWN))
-        return self.known()
+            raise not_stored(StateUnavailable(_NOT_LOADED))
+        return self.loaded()
 
     async def change(self, call: Call, change: ZoneChange) -> Reply:
         """Plan, check and commit a change if the request's conditions hold. Raises ApiError."""
-        async with contextlib.nullcontext() if change.dry_run else self._turn(change.origin):
-            match, none_match = tags_of(call, "If-Match"), tags_of(call, "If-None-Match")
-            for _ in range(_ATTEMPTS):
+        async with contextlib.nullcontext() if change.dry_run else self._zone_lock(change.origin):
+            match, none_match = conditional_tags(call, "If-Match"), conditional_tags(call, "If-None-Match")
+            for _ in range(_MAX_ATTEMPTS):
                 attempt = await self._plan(change, match, none_match)
                 before = attempt.before
                 if before is not None and attempt.plan.zone is before.zone and attempt.over is None:
@@ -184,12 +184,12 @@ class ZoneWrites:
         """Plan a change against the newest version of its zone."""
         dns = self._writable()
         before = await self._newest(dns, change.origin, dry_run=change.dry_run)
-        over = _replaced(dns, change.origin, whole=change.whole)
-        _check_conditions(match, none_match, before, there=change.exists(before))
+        over = _unapplied_head(dns, change.origin, whole=change.whole)
+        _check_conditions(match, none_match, before, exists=change.exists(before))
         try:
             plan = await self._work(change.large or _is_large(before, None), change.make, before)
         except ApiError as error:
-            raise self.explained(error, change.origin) from None
+            raise self.with_hint(error, change.origin) from None
         large = change.large or _is_large(before, plan.zone)
         return _Attempt(change=change, dns=dns, before=before, over=over, plan=plan, large=large)
 
@@ -199,83 +199,83 @@ class ZoneWrites:
         await self._work(attempt.large, _check_signed, dns.zones.catalog, attempt)
         attempt.ends_signing = attempt.plan.zone is None and dns.keys.signing(origin) is not None
         if attempt.ends_signing and not attempt.change.force:
-            dns.hasten(origin)
-            with _refusals():
+            dns.check_soon(origin)
+            with _as_api_errors():
                 await dns.keys.check_end(origin, store=False)
-        attempt.effects = await self._work(attempt.large, _compared, dns.zones.catalog, attempt)
-        attempt.large = attempt.large or _is_long(attempt.effects)
+        attempt.effects = await self._work(attempt.large, _changed_answers, dns.zones.catalog, attempt)
+        attempt.large = attempt.large or _has_large_effects(attempt.effects)
 
     async def _commit(self, call: Call, attempt: _Attempt) -> Reply:
         """Store a checked plan and write the audit log. Raises Conflict."""
         change = attempt.change
-        with _refusals():
+        with _as_api_errors():
             after = await _store(attempt)
         subject = {"zone": text_of(change.origin), **change.subject}
-        states = await self._work(attempt.large, _states, attempt.before, after, attempt.effects)
-        await self._audit.note(call.service, call.request_id, change.action, subject, *states)
+        states = await self._work(attempt.large, _audit_states, attempt.before, after, attempt.effects)
+        await self._audit.record(call.service, call.request_id, change.action, subject, *states)
         status = 200 if after is None or change.exists(attempt.before) else 201
         return await self._work(attempt.large, _reply, attempt, after, status)
 
-    async def take_step(self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]) -> None:
+    async def run_key_step(self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]) -> None:
         """Run a DNSSEC key operation, retrying after conflicts. Raises ApiError."""
-        async with self._turn(origin):
-            for _ in range(_ATTEMPTS):
+        async with self._zone_lock(origin):
+            for _ in range(_MAX_ATTEMPTS):
                 dns = self._writable()
                 await self._newest(dns, origin, dry_run=False)
-                with contextlib.suppress(Conflict), _refusals():
+                with contextlib.suppress(Conflict), _as_api_errors():
                     return await step(dns)
             raise ApiError(409, "conflict", _CONTENDED)
 
     def is_stored(self, origin: bytes) -> bool:
         """Return whether the store has a record of this zone, even an unreadable one."""
         store = self._dns().store
-        return store is not None and head_key(origin) in store.durable.desired.records
+        return store is not None and head_key(origin) in store.state_store.state.records
 
-    def explained(self, error: ApiError, origin: bytes) -> ApiError:
+    def with_hint(self, error: ApiError, origin: bytes) -> ApiError:
         """Return the error, adding a suggested fix if the zone's stored record is unreadable."""
         dns = self._dns()
-        fault = dns.zones.faults.get(origin)
-        if fault is None or dns.store is None or error.reason != "unknown_zone":
+        load_error = dns.zones.errors.get(origin)
+        if load_error is None or dns.store is None or error.reason != "unknown_zone":
             return error
-        newer = is_newer(dns.store.durable.desired.records.get(head_key(origin)))
-        remedy = "upgrade this gateway" if newer else "import the zone again, or delete it"
-        return error.saying(f"{error.message}: {fault}; {remedy}")
+        newer = is_newer(dns.store.state_store.state.records.get(head_key(origin)))
+        hint = "upgrade this gateway" if newer else "import the zone again, or delete it"
+        return error.with_message(f"{error.message}: {load_error}; {hint}")
 
     @contextlib.asynccontextmanager
-    async def _turn(self, origin: bytes) -> AsyncIterator[None]:
+    async def _zone_lock(self, origin: bytes) -> AsyncIterator[None]:
         """Serialize the changes of a zone, for a limited time.
 
         Concurrent changes would conflict in the store, and all but one would have to be repeated.
         """
-        turn = self._turns.get(origin)
-        if turn is None:
-            turn = self._turns[origin] = asyncio.Lock()
+        lock = self._locks.get(origin)
+        if lock is None:
+            lock = self._locks[origin] = asyncio.Lock()
         try:
-            async with asyncio.timeout(_TURN):
-                await turn.acquire()
+            async with asyncio.timeout(_LOCK_TIMEOUT):
+                await lock.acquire()
         except TimeoutError:
             yield
             return
         try:
             yield
         finally:
-            turn.release()
+            lock.release()
 
     async def newest(self, *, dry_run: bool) -> Catalog:
         """Return all zones, including recent changes of other gateways. Raises ApiError."""
         dns = self._writable()
         assert dns.store is not None
-        await _look(dns.store, dry_run=dry_run)
+        await _sync(dns.store, dry_run=dry_run)
         return dns.zones.catalog
 
     async def _newest(self, dns: Nameserver, origin: bytes, *, dry_run: bool) -> Version | None:
         """Return a zone, including recent changes of other gateways."""
         store = dns.store
         assert store is not None
-        await _look(store, dry_run=dry_run)
+        await _sync(store, dry_run=dry_run)
         try:
-            async with asyncio.timeout(_CATCH_UP):
-                await dns.zones.reach(origin, store.durable.desired.revision)
+            async with asyncio.timeout(_CATCH_UP_TIMEOUT):
+                await dns.zones.wait_for_revision(origin, store.state_store.state.revision)
         except TimeoutError:
             raise not_stored(
                 StateUnavailable("the latest version of the zone is still being built")
@@ -284,29 +284,29 @@ class ZoneWrites:
 
     async def _work(self, large: bool, work: Callable[P, T], *args: P.args, **kw: P.kwargs) -> T:
         """Run `work`, in a thread if it is `large`, and convert zone errors to ApiError."""
-        with _refusals():
+        with _as_api_errors():
             if large:
-                return await self._dns().aside.run(work, *args, **kw)
+                return await self._dns().executor.run(work, *args, **kw)
             return work(*args, **kw)
 
 
-async def _look(store: ZoneStore, *, dry_run: bool) -> None:
+async def _sync(store: ZoneStore, *, dry_run: bool) -> None:
     """Catch up with other gateways' writes. A dry run proceeds even if NATS is unavailable."""
     try:
-        await store.durable.look()
+        await store.state_store.sync()
     except StateUnavailable as error:
         if not dry_run:
             raise not_stored(error) from None
 
 
 @contextlib.contextmanager
-def _refusals() -> Iterator[None]:
+def _as_api_errors() -> Iterator[None]:
     """Convert exceptions that reject a change into ApiError."""
     try:
         yield
     except EditRefused as error:
-        more = {"rule": error.why.value, "name": text_of(error.owner)}
-        raise ApiError(409, "zone_rule_violation", str(error), more=more) from None
+        details = {"rule": error.rule.value, "name": text_of(error.owner)}
+        raise ApiError(409, "zone_rule_violation", str(error), extra_fields=details) from None
     except UnsafeStep as error:
         raise ApiError(409, error.reason, str(error)) from None
     except StateUnavailable as error:
@@ -319,15 +319,15 @@ def _check_signed(catalog: Catalog, attempt: _Attempt) -> None:
     if zone is None:
         return
     if before is None and catalog.zones.get(zone.origin) is None:
-        if isinstance(above := own_parent(catalog, zone.origin), SignedZone):
-            check_delegation(above, zone)
+        if isinstance(parent := local_parent_zone(catalog, zone.origin), SignedZone):
+            check_delegation(parent, zone)
     elif before is not None and before.signed is not None:
         if changes is None or any(change.rdtype in (NS, DS, DNAME) for change in changes):
             check_children(catalog, zone)
-        check_signable(zone, None if changes is None else [one.owner.lower() for one in changes])
+        check_signable(zone, None if changes is None else [item.owner.lower() for item in changes])
 
 
-def edited(before: Version | None, changes: Sequence[Change]) -> Plan:
+def plan_edit(before: Version | None, changes: Sequence[Change]) -> Plan:
     """Return the plan for these changes. Raises EditRefused."""
     assert before is not None, "only an existing zone can be edited"
     return Plan(edit(before.zone, changes), changes)
@@ -335,38 +335,38 @@ def edited(before: Version | None, changes: Sequence[Change]) -> Plan:
 
 def _is_large(before: Version | None, after: Zone | None) -> bool:
     # A zone that is split into parts is large in bytes, even if it has few records.
-    if before is not None and (before.contents or before.zone.records > LARGE):
+    if before is not None and (before.contents or before.zone.records > LARGE_ZONE_RECORDS):
         return True
-    return after is not None and after.records > LARGE
+    return after is not None and after.records > LARGE_ZONE_RECORDS
 
 
-def _is_long(told: Differences) -> bool:
-    shown = (*told.own, *told.others)
-    return len(shown) > _MANY or sum(map(octets_of, shown)) > _LONG
+def _has_large_effects(effects: Differences) -> bool:
+    answers = (*effects.own, *effects.others)
+    return len(answers) > _MAX_INLINE_ANSWERS or sum(map(difference_size, answers)) > _MAX_INLINE_BYTES
 
 
-def _replaced(dns: Nameserver, origin: bytes, *, whole: bool) -> Stored | Skipped | None:
+def _unapplied_head(dns: Nameserver, origin: bytes, *, whole: bool) -> Stored | Skipped | None:
     """Return the stored head of a zone whose latest version failed to apply, or None.
 
     Raises:
         ApiError: A newer gateway version wrote part of the zone, or the change does not replace
             the entire zone.
     """
-    if origin not in dns.zones.faults or dns.store is None:
+    if origin not in dns.zones.errors or dns.store is None:
         return None
-    records = dns.store.durable.desired.records
-    found = records.get(head_key(origin))
-    head = found.record if isinstance(found, Stored) else None
+    records = dns.store.state_store.state.records
+    stored = records.get(head_key(origin))
+    head = stored.record if isinstance(stored, Stored) else None
     parts = head.parts if isinstance(head, ZoneHead) else ()
-    if any(map(is_newer, (found, *(records.get(part_key(origin, name)) for name in parts)))):
+    if any(map(is_newer, (stored, *(records.get(part_key(origin, name)) for name in parts)))):
         raise newer_version("the zone")
-    if isinstance(found, Stored) and not whole:
-        fault = dns.zones.faults[origin]
+    if isinstance(stored, Stored) and not whole:
+        load_error = dns.zones.errors[origin]
         raise unavailable(
-            f"the latest version of the zone could not be applied ({fault}), so nothing was "
+            f"the latest version of the zone could not be applied ({load_error}), so nothing was "
             "stored; import the whole zone again, or delete it"
         )
-    return found
+    return stored
 
 
 async def _store(attempt: _Attempt) -> Version | None:
@@ -376,9 +376,9 @@ async def _store(attempt: _Attempt) -> Version | None:
     if attempt.ends_signing:
         await attempt.dns.keys.set_ds(attempt.change.origin, None)
     if plan.zone is None:
-        found = attempt.over or (None if before is None else before.head)
-        assert found is not None, "the zone to delete must exist"
-        await store.delete(attempt.change.origin, found)
+        stored = attempt.over or (None if before is None else before.head)
+        assert stored is not None, "the zone to delete must exist"
+        await store.delete(attempt.change.origin, stored)
         return None
     touched: Collection[bytes] | None = None
     if plan.changes is not None:
@@ -387,50 +387,50 @@ async def _store(attempt: _Attempt) -> Version | None:
     return Version(plan.zone, head, ())
 
 
-def _compared(catalog: Catalog, attempt: _Attempt) -> Differences:
+def _changed_answers(catalog: Catalog, attempt: _Attempt) -> Differences:
     """Return the answers that a plan changes."""
     before, plan = attempt.before, attempt.plan
     if before is None and plan.zone is None:
         # The deleted zone was unreadable, so its previous answers are unknown.
         return Differences((), (), complete=False)
     if before is None or plan.zone is None:
-        return compare_whole(catalog, None if before is None else before.zone, plan.zone)
+        return compare_zone_presence(catalog, None if before is None else before.zone, plan.zone)
     changes = plan.changes
     if changes is None:
         changes = difference(before.zone, plan.zone)
     return compare(before.zone, plan.zone, changes, catalog)
 
 
-def _reply(attempt: _Attempt, now: Version | None, status: int = 200) -> Reply:
+def _reply(attempt: _Attempt, current: Version | None, status: int = 200) -> Reply:
     """Build the response. `current` is the active version after the change or dry run."""
-    etag = None if now is None else etag_of(now.head)
-    zone, told = attempt.plan.zone, attempt.effects
-    own, others = differences_json(told.own), differences_json(told.others)
+    etag = None if current is None else etag_of(current.head)
+    zone, effects = attempt.plan.zone, attempt.effects
+    own, others = differences_json(effects.own), differences_json(effects.others)
     body = {
         "zone": text_of(attempt.change.origin),
         "serial": None if zone is None else zone.serial,
         "records": 0 if zone is None else zone.records,
         "etag": etag,
         "dry_run": attempt.change.dry_run,
-        "changed": told is not _NOTHING,
+        "changed": effects is not _NO_CHANGES,
         "direct": own,
         "indirect": others,
-        "complete": told.complete and (len(own), len(others)) == (len(told.own), len(told.others)),
+        "complete": effects.complete and (len(own), len(others)) == (len(effects.own), len(effects.others)),
         "advice": [
-            {"advice": one.advice.value, "name": text_of(one.name), "message": one.message}
-            for one in attempt.plan.advice
+            {"advice": item.advice.value, "name": text_of(item.name), "message": item.message}
+            for item in attempt.plan.advice
         ],
     }
     return Reply(body, status, etag)
 
 
-def _states(
-    before: Version | None, after: Version | None, told: Differences
+def _audit_states(
+    before: Version | None, after: Version | None, effects: Differences
 ) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
     """Summarize both versions for the audit log, with the first answers that differ."""
-    changed = differences_json((*told.own[:_NOTED], *told.others[:_NOTED]))
+    changed = differences_json((*effects.own[:_MAX_AUDITED_ANSWERS], *effects.others[:_MAX_AUDITED_ANSWERS]))
     answers = {
-        when: {f"{one['name']} {one['type']}": one[when]["records"] for one in changed}
+        when: {f"{item['name']} {item['type']}": item[when]["records"] for item in changed}
         for when in ("before", "after")
     }
     old, new = (
@@ -448,13 +448,13 @@ def _states(
 
 
 def _check_conditions(
-    match: Tags | None, none_match: Tags | None, now: Version | None, *, there: bool
+    match: Tags | None, none_match: Tags | None, current: Version | None, *, exists: bool
 ) -> None:
-    etag = None if now is None else etag_of(now.head)
-    if not holds(match, if_none_match=None, current=etag):
-        shown = "does not exist" if etag is None else f"has the ETag {etag}"
-        raise ApiError(412, "precondition_failed", f"the zone {shown}; read it again")
-    if not holds(if_match=None, if_none_match=none_match, current=etag if there else None):
+    etag = None if current is None else etag_of(current.head)
+    if not preconditions_hold(match, if_none_match=None, current=etag):
+        detail = "does not exist" if etag is None else f"has the ETag {etag}"
+        raise ApiError(412, "precondition_failed", f"the zone {detail}; read it again")
+    if not preconditions_hold(if_match=None, if_none_match=none_match, current=etag if exists else None):
         raise ApiError(
             412, "precondition_failed", "the zone or record set already exists; read it again"
         )

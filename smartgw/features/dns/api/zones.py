@@ -18,36 +18,36 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import etag_of, tags_of
-from smartgw.control.api.responses import ApiError, Faults, parameter, unchanged
+from smartgw.control.api.resources import etag_of, conditional_tags
+from smartgw.control.api.responses import ApiError, BodyErrors, parameter, unchanged
 from smartgw.features.dns.api import models as zone_forms
 from smartgw.features.dns.api.dnssec import DnssecApi
 from smartgw.features.dns.api.models import (
     SOA_TIMES,
-    addresses_of,
-    apex,
-    brief,
-    change_of,
-    contact_of,
-    cursor_of,
-    following,
-    is_dry,
+    parse_addresses,
+    apex_records,
+    zone_summary,
+    parse_change,
+    parse_contact,
+    encode_cursor,
+    next_version,
+    is_dry_run,
     is_set,
     master_file,
-    origin_of,
-    page_of,
-    place_behind,
-    place_of,
-    rrset_of,
+    path_origin,
+    rrset_page,
+    decode_cursor,
+    path_rrset,
+    parse_rrset,
     rrsets_json,
-    servers_of,
-    subject_of,
+    parse_nameservers,
+    audit_subject,
     unknown_rrset,
     unknown_zone,
     zone_json,
-    zone_of_file,
+    parse_zone_file,
 )
-from smartgw.features.dns.api.writes import LARGE, Plan, ZoneChange, ZoneWrites, edited
+from smartgw.features.dns.api.writes import LARGE_ZONE_RECORDS, Plan, ZoneChange, ZoneWrites, plan_edit
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.records import HEADS, head_key
 from smartgw.features.dns.service import Nameserver
@@ -58,35 +58,35 @@ from smartgw_dns.zones.records import absolute, read_name, read_type
 from smartgw_dns.zones.zone import SOA, RRset, Zone, text_of, type_text
 
 MASTER = "text/dns"
-MOST_FILE = 32 << 20
+MAX_ZONE_FILE_BYTES = 32 << 20
 """Maximum size of a zone file in bytes, enough for about 600,000 records."""
 
-_AWAY = ResponseSpec(
+_UNAVAILABLE = ResponseSpec(
     503, "Zones are still loading, or the change cannot be stored right now.", models.Error
 )
-_CLASH = ResponseSpec(
+_CONFLICT = ResponseSpec(
     409, "The change violates a zone rule or conflicts with a concurrent change.", models.Error
 )
-_DONE = ResponseSpec(
+_CHANGED = ResponseSpec(
     200,
     "The effects of the change, which was stored unless this was a dry run.",
     zone_forms.ZoneWriteResult,
 )
-_RULES = (
+_EFFECTS_TEXT = (
     " The response lists every DNS answer that changes, including answers for other names that a "
     "wildcard no longer covers or that a delegation hides. The change is applied on every "
     "gateway within two seconds."
 )
 
 
-_PROOFS = bytes((len(PROOF_LABEL),)) + PROOF_LABEL.encode()
-_LARGE_TEXT = 20_000
+_PROOF_WIRE_LABEL = bytes((len(PROOF_LABEL),)) + PROOF_LABEL.encode()
+_MAX_INLINE_RDATA_BYTES = 20_000
 """Above this many bytes, rdata is converted to text in a thread."""
-_LARGE_FILE = 5_000
+_MAX_INLINE_FILE_BYTES = 5_000
 """Zone files above this size are parsed in a thread. It corresponds to about 100 records, which
 take up to 350 us each.
 """
-_LARGE_WRITE = 500
+_MAX_INLINE_NAME_BYTES = 500
 """Changes whose names exceed this many bytes are processed in a thread. Each label can add a
 changed answer, and comparing 100 answers takes 50 ms.
 """
@@ -116,35 +116,35 @@ class ZonesApi(Endpoints, tag="zones"):
         "GET",
         "/api/v3/dns/zones",
         ResponseSpec(200, "A page of zones.", zone_forms.ZoneList),
-        _AWAY,
+        _UNAVAILABLE,
     )
     async def list_zones(self, call: Call, query: models.Page) -> Reply:
         """List zones.
 
         Zones are sorted by name.
         """
-        dns = self._writes.known()
+        dns = self._writes.loaded()
         assert dns.store is not None
-        durable = dns.store.durable
+        store = dns.store.state_store
         after = f"{HEADS}.{query.cursor}"
         heads = [(head_key(zone.origin), zone.origin) for zone in dns.zones.catalog if zone.known]
-        found = heapq.nsmallest(query.limit + 1, (head for head in heads if head[0] > after))
-        more = len(found) > query.limit
-        versions = (dns.zones.version(origin) for _, origin in found[: query.limit])
+        items = heapq.nsmallest(query.limit + 1, (head for head in heads if head[0] > after))
+        has_more = len(items) > query.limit
+        versions = (dns.zones.version(origin) for _, origin in items[: query.limit])
         return Reply(
             {
-                "zones": [brief(version, dns) for version in versions if version is not None],
-                "next_cursor": found[query.limit - 1][0].partition(".")[2] if more else None,
-                "age_seconds": round(durable.age or 0.0, 3),
+                "zones": [zone_summary(version, dns) for version in versions if version is not None],
+                "next_cursor": items[query.limit - 1][0].partition(".")[2] if has_more else None,
+                "age_seconds": round(store.age or 0.0, 3),
             },
-            fields={"Age": str(int(durable.age or 0))},
+            headers={"Age": str(int(store.age or 0))},
         )
 
     @endpoint(
         "GET",
         "/api/v3/dns/zones/{zone}",
         ResponseSpec(200, "The zone.", zone_forms.ZoneResource),
-        _AWAY,
+        _UNAVAILABLE,
         versioned=True,
     )
     async def read_zone(self, call: Call) -> Reply:
@@ -152,92 +152,92 @@ class ZonesApi(Endpoints, tag="zones"):
 
         Returns the SOA values and name servers that this gateway currently serves.
         """
-        version = self._version(origin_of(call))
+        version = self._version(path_origin(call))
         etag = etag_of(version.head)
-        if unchanged(tags_of(call, "If-None-Match"), etag):
+        if unchanged(conditional_tags(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag)
-        return Reply(zone_json(version, self._writes.known()), 200, etag)
+        return Reply(zone_json(version, self._writes.loaded()), 200, etag)
 
     @endpoint(
         "PUT",
         "/api/v3/dns/zones/{zone}",
-        _DONE,
+        _CHANGED,
         ResponseSpec(201, "The zone was created.", zone_forms.ZoneWriteResult),
-        _CLASH,
-        _AWAY,
+        _CONFLICT,
+        _UNAVAILABLE,
         description=(
             "Sets the SOA values and name servers, and leaves all other records unchanged. This "
             "operation is idempotent."
         )
-        + _RULES,
+        + _EFFECTS_TEXT,
         query=zone_forms.DryRun,
         body=zone_forms.ZoneWrite,
         versioned=True,
     )
     async def put_zone(self, call: Call) -> Reply:
         """Create a zone or update its name servers."""
-        origin, wanted = origin_of(call), call.body
-        faults = Faults()
-        with faults:
-            servers = servers_of(wanted.nameservers)
-        with faults:
-            contact = contact_of(wanted.contact, origin)
-        faults.tell()
-        times = [getattr(wanted, name) for name in SOA_TIMES]
+        origin, body = path_origin(call), call.body
+        errors = BodyErrors()
+        with errors:
+            servers = parse_nameservers(body.nameservers)
+        with errors:
+            contact = parse_contact(body.contact, origin)
+        errors.raise_if_any()
+        times = [getattr(body, name) for name in SOA_TIMES]
 
         def make(before: Version | None) -> Plan:
             if before is None:
-                changes = apex(origin, servers, contact, wanted.ttl, times, self._first_serial())
+                changes = apex_records(origin, servers, contact, body.ttl, times, self._first_serial())
                 return Plan(build(origin, changes), None)
             serial = before.zone.serial
-            return edited(before, apex(origin, servers, contact, wanted.ttl, times, serial))
+            return plan_edit(before, apex_records(origin, servers, contact, body.ttl, times, serial))
 
-        change = ZoneChange(origin, make, action="zone.put", dry_run=is_dry(call))
+        change = ZoneChange(origin, make, action="zone.put", dry_run=is_dry_run(call))
         return await self._writes.change(call, change)
 
     @endpoint(
         "PATCH",
         "/api/v3/dns/zones/{zone}",
-        _DONE,
-        _CLASH,
-        _AWAY,
+        _CHANGED,
+        _CONFLICT,
+        _UNAVAILABLE,
         description=(
             "The changes are applied atomically, so a CNAME can replace address records, for "
             "example."
         )
-        + _RULES,
+        + _EFFECTS_TEXT,
         query=zone_forms.DryRun,
         versioned=True,
     )
     async def change_zone(self, call: Call, body: zone_forms.Changes) -> Reply:
         """Change several record sets atomically."""
-        origin = origin_of(call)
-        faults = Faults()
+        origin = path_origin(call)
+        errors = BodyErrors()
         changes: list[Change] = []
-        for number, each in enumerate(body.changes):
-            with faults:
-                changes.append(change_of(each, f"/changes/{number}"))
-        faults.tell()
-        return await self._edit(call, origin, changes, action="zone.change", what={})
+        for number, item in enumerate(body.changes):
+            with errors:
+                changes.append(parse_change(item, f"/changes/{number}"))
+        errors.raise_if_any()
+        return await self._edit(call, origin, changes, action="zone.change", subject={})
 
     @endpoint(
         "DELETE",
         "/api/v3/dns/zones/{zone}",
-        _DONE,
-        _CLASH,
-        _AWAY,
+        _CHANGED,
+        _CONFLICT,
+        _UNAVAILABLE,
         description=(
             "Queries for its names are then answered from the parent zone if the gateway hosts "
             "it, and refused otherwise."
         )
-        + _RULES,
+        + _EFFECTS_TEXT,
         query=zone_forms.ZoneDeletion,
         versioned=True,
     )
     async def delete_zone(self, call: Call) -> Reply:
         """Delete a zone with all its records."""
         force = is_set(call.query.force)
-        return await self.delete(call, origin_of(call), dry_run=is_dry(call), force=force)
+        return await self.delete(call, path_origin(call), dry_run=is_dry_run(call), force=force)
 
     def exists(self, origin: bytes) -> bool:
         """Return whether a zone is stored."""
@@ -269,24 +269,24 @@ class ZonesApi(Endpoints, tag="zones"):
         "GET",
         "/api/v3/dns/zones/{zone}/rrsets",
         ResponseSpec(200, "A page of rrsets.", zone_forms.RRsets),
-        _AWAY,
+        _UNAVAILABLE,
     )
     async def list_rrsets(self, call: Call, query: zone_forms.RRsetListQuery) -> Reply:
         """List a zone's record sets.
 
         Record sets are sorted by name in canonical order, then by type.
         """
-        version = self._version(origin_of(call))
+        version = self._version(path_origin(call))
         name = None if query.name is None else parameter(read_name, absolute(query.name), "name")
         rdtype = None if query.type is None else parameter(read_type, query.type, "type")
-        ask = (version.zone, name, rdtype, place_behind(query.cursor), query.limit)
-        if version.zone.records > LARGE and name is None:
-            found, more = await self._writes.known().aside.run(page_of, *ask)
+        page_args = (version.zone, name, rdtype, decode_cursor(query.cursor), query.limit)
+        if version.zone.records > LARGE_ZONE_RECORDS and name is None:
+            items, has_more = await self._writes.loaded().executor.run(rrset_page, *page_args)
         else:
-            found, more = page_of(*ask)
+            items, has_more = rrset_page(*page_args)
         body = {
-            "rrsets": await self._shown(found),
-            "next_cursor": cursor_of(*found[-1]) if more else None,
+            "rrsets": await self._rrsets_json(items),
+            "next_cursor": encode_cursor(*items[-1]) if has_more else None,
             "serial": version.zone.serial,
             "etag": etag_of(version.head),
         }
@@ -296,7 +296,7 @@ class ZonesApi(Endpoints, tag="zones"):
         "GET",
         "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
         ResponseSpec(200, "The records.", zone_forms.RRsetResource),
-        _AWAY,
+        _UNAVAILABLE,
         versioned=True,
     )
     async def read_rrset(self, call: Call) -> Reply:
@@ -304,45 +304,45 @@ class ZonesApi(Endpoints, tag="zones"):
 
         The ETag applies to the whole zone.
         """
-        version = self._version(origin_of(call))
-        owner, rdtype = place_of(call)
+        version = self._version(path_origin(call))
+        owner, rdtype = path_rrset(call)
         entry = version.zone.entries.get(owner.lower())
         rrset = None if entry is None else entry.get(rdtype)
         if entry is None or rrset is None:
             raise unknown_rrset(owner, rdtype)
         etag = etag_of(version.head)
-        if unchanged(tags_of(call, "If-None-Match"), etag):
+        if unchanged(conditional_tags(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag)
-        (shown,) = await self._shown([(entry.owner, rrset)])
-        return Reply(shown, 200, etag)
+        (rrset_data,) = await self._rrsets_json([(entry.owner, rrset)])
+        return Reply(rrset_data, 200, etag)
 
-    async def _shown(self, found: Sequence[tuple[bytes, RRset]]) -> list[dict[str, Any]]:
+    async def _rrsets_json(self, items: Sequence[tuple[bytes, RRset]]) -> list[dict[str, Any]]:
         """Return record sets as JSON. This takes a millisecond for 1,000 bytes of rdata."""
-        if sum(len(rdata) for _, rrset in found for rdata in rrset.rdatas) > _LARGE_TEXT:
-            return await self._writes.known().aside.run(rrsets_json, found)
-        return rrsets_json(found)
+        if sum(len(rdata) for _, rrset in items for rdata in rrset.rdatas) > _MAX_INLINE_RDATA_BYTES:
+            return await self._writes.loaded().executor.run(rrsets_json, items)
+        return rrsets_json(items)
 
     @endpoint(
         "PUT",
         "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
-        _DONE,
+        _CHANGED,
         ResponseSpec(201, "The record set was created.", zone_forms.ZoneWriteResult),
-        _CLASH,
-        _AWAY,
+        _CONFLICT,
+        _UNAVAILABLE,
         description=(
             "Replaces any existing records of this name and type. This operation is idempotent. "
             "`If-Match` takes the zone's ETag, and `If-None-Match: *` creates the record set "
             "only if it does not exist."
         )
-        + _RULES,
+        + _EFFECTS_TEXT,
         query=zone_forms.DryRun,
         versioned=True,
     )
     async def put_rrset(self, call: Call, body: zone_forms.RRsetWrite) -> Reply:
         """Create or replace a record set."""
-        origin = origin_of(call)
-        owner, rdtype = place_of(call)
-        change = rrset_of(
+        origin = path_origin(call)
+        owner, rdtype = path_rrset(call)
+        change = parse_rrset(
             name=text_of(owner),
             rdtype=type_text(rdtype),
             ttl=body.ttl,
@@ -350,26 +350,26 @@ class ZonesApi(Endpoints, tag="zones"):
             pointer="",
         )
         return await self._edit(
-            call, origin, changes=[change], action="rrset.put", what=subject_of(owner, rdtype)
+            call, origin, changes=[change], action="rrset.put", subject=audit_subject(owner, rdtype)
         )
 
     @endpoint(
         "DELETE",
         "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}",
-        _DONE,
-        _CLASH,
-        _AWAY,
-        description="If-Match takes the ETag of the zone." + _RULES,
+        _CHANGED,
+        _CONFLICT,
+        _UNAVAILABLE,
+        description="If-Match takes the ETag of the zone." + _EFFECTS_TEXT,
         query=zone_forms.DryRun,
         versioned=True,
     )
     async def delete_rrset(self, call: Call) -> Reply:
         """Delete a record set."""
-        origin = origin_of(call)
-        owner, rdtype = place_of(call)
+        origin = path_origin(call)
+        owner, rdtype = path_rrset(call)
         change = Change(owner, rdtype, rrset=None)
         return await self._edit(
-            call, origin, changes=[change], action="rrset.delete", what=subject_of(owner, rdtype)
+            call, origin, changes=[change], action="rrset.delete", subject=audit_subject(owner, rdtype)
         )
 
     async def _edit(
@@ -378,11 +378,11 @@ class ZonesApi(Endpoints, tag="zones"):
         origin: bytes,
         changes: Sequence[Change],
         action: str,
-        what: dict[str, str],
+        subject: dict[str, str],
     ) -> Reply:
-        single = changes[0] if what else None
+        single = changes[0] if subject else None
 
-        def there(before: Version | None) -> bool:
+        def exists(before: Version | None) -> bool:
             if single is None or before is None:
                 return before is not None
             entry = before.zone.entries.get(single.owner.lower())
@@ -391,18 +391,18 @@ class ZonesApi(Endpoints, tag="zones"):
         def make(before: Version | None) -> Plan:
             if before is None:
                 raise unknown_zone(origin)
-            if single is not None and single.rrset is None and not there(before):
+            if single is not None and single.rrset is None and not exists(before):
                 raise unknown_rrset(single.owner, single.rdtype)
-            return edited(before, changes)
+            return plan_edit(before, changes)
 
         change = ZoneChange(
             origin,
             make,
             action=action,
-            dry_run=is_dry(call),
-            subject=what,
-            exists=there,
-            large=sum(len(change.owner) for change in changes) > _LARGE_WRITE,
+            dry_run=is_dry_run(call),
+            subject=subject,
+            exists=exists,
+            large=sum(len(change.owner) for change in changes) > _MAX_INLINE_NAME_BYTES,
         )
         return await self._writes.change(call, change)
 
@@ -412,7 +412,7 @@ class ZonesApi(Endpoints, tag="zones"):
         "GET",
         "/api/v3/dns/zones/{zone}/file",
         ResponseSpec(200, "The master file."),
-        _AWAY,
+        _UNAVAILABLE,
         query=zone_forms.ZoneExport,
         versioned=True,
         media_type=MASTER,
@@ -422,60 +422,60 @@ class ZonesApi(Endpoints, tag="zones"):
 
         The file is in master file format (RFC 1035 5). Importing it produces the same zone.
         """
-        version = self._version(origin_of(call))
+        version = self._version(path_origin(call))
         etag = etag_of(version.head)
-        if unchanged(tags_of(call, "If-None-Match"), etag):
+        if unchanged(conditional_tags(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag)
         zone = version.served if is_set(call.query.signed) else version.zone
         # A zone that is split into parts is large in bytes, even if it has few records.
-        if zone.records > LARGE or version.contents or zone is version.signed:
-            text = await self._writes.known().aside.run(master_file, zone)
+        if zone.records > LARGE_ZONE_RECORDS or version.contents or zone is version.signed:
+            text = await self._writes.loaded().executor.run(master_file, zone)
         else:
             text = master_file(zone)
-        fields = {"ETag": f'"{etag}"'}
-        return web.Response(body=text, content_type=MASTER, headers=fields)
+        headers = {"ETag": f'"{etag}"'}
+        return web.Response(body=text, content_type=MASTER, headers=headers)
 
     @endpoint(
         "PUT",
         "/api/v3/dns/zones/{zone}/file",
-        _DONE,
+        _CHANGED,
         ResponseSpec(201, "The zone was created.", zone_forms.ZoneWriteResult),
-        _CLASH,
-        _AWAY,
+        _CONFLICT,
+        _UNAVAILABLE,
         description=(
             "The import is atomic, and errors include the line number. The file's serial is used "
             "if it is higher than the current serial. `$INCLUDE` is rejected, and `$GENERATE` is "
             "limited in size."
         )
-        + _RULES,
+        + _EFFECTS_TEXT,
         query=zone_forms.DryRun,
         versioned=True,
         takes=(MASTER,),
-        most=MOST_FILE,
+        most=MAX_ZONE_FILE_BYTES,
     )
     async def import_zone(self, call: Call) -> Reply:
         """Create or replace a zone from a zone file."""
-        origin, data = origin_of(call), call.body.removeprefix(BOM_UTF8)
+        origin, data = path_origin(call), call.body.removeprefix(BOM_UTF8)
         try:
             text = data.decode()
         except UnicodeDecodeError as error:
             line = data.count(b"\n", 0, error.start) + 1
             message = f"line {line}: not UTF-8"
-            raise ApiError(400, "bad_zone_file", message, more={"line": line}) from None
-        return await self.import_file(call, origin, text, dry_run=is_dry(call))
+            raise ApiError(400, "bad_zone_file", message, extra_fields={"line": line}) from None
+        return await self.import_file(call, origin, text, dry_run=is_dry_run(call))
 
     async def import_file(self, call: Call, origin: bytes, text: str, *, dry_run: bool) -> Reply:
         """Create or replace a zone from a master file for an authorized caller. Raises ApiError."""
         # Parse the file only once, even if the change is retried after a conflict.
-        read: list[tuple[Zone, list[Finding]]] = []
+        parsed: list[tuple[Zone, list[Finding]]] = []
 
         def make(before: Version | None) -> Plan:
-            if not read:
-                read.append(zone_of_file(text, origin, None if before is None else before.zone))
-            zone, advice = read[0]
+            if not parsed:
+                parsed.append(parse_zone_file(text, origin, None if before is None else before.zone))
+            zone, advice = parsed[0]
             if before is not None:
-                zone = keep_ds(self._writes.known().zones.catalog, before.zone, zone)
-                zone = following(before.zone, zone)
+                zone = keep_ds(self._writes.loaded().zones.catalog, before.zone, zone)
+                zone = next_version(before.zone, zone)
             return Plan(zone, changes=None, advice=advice)
 
         change = ZoneChange(
@@ -484,7 +484,7 @@ class ZonesApi(Endpoints, tag="zones"):
             action="zone.import",
             dry_run=dry_run,
             # One $GENERATE line can expand to 65,536 records.
-            large=len(text) > _LARGE_FILE or "$generate" in text.lower(),
+            large=len(text) > _MAX_INLINE_FILE_BYTES or "$generate" in text.lower(),
             whole=True,
         )
         return await self._writes.change(call, change)
@@ -495,35 +495,35 @@ class ZonesApi(Endpoints, tag="zones"):
         "PUT",
         "/api/v3/dns/app-wildcards",
         ResponseSpec(200, "The effects of the change on each zone.", zone_forms.ZoneWriteResults),
-        _CLASH,
-        _AWAY,
+        _CONFLICT,
+        _UNAVAILABLE,
         description=(
             "Points the wildcard records for each base domain and its domain verification names "
             "at these addresses, creating a zone where none exists. This operation is "
             "idempotent. Repeat it when the gateways' addresses change."
         )
-        + _RULES,
+        + _EFFECTS_TEXT,
         query=zone_forms.DryRun,
     )
     async def put_app_wildcards(self, call: Call, body: zone_forms.AppWildcards) -> Reply:
         """Point all app hostnames at the gateways."""
-        faults, given = Faults(), None
-        with faults:
-            addresses = addresses_of(body.addresses)
-        with faults:
-            given = None if body.nameservers is None else servers_of(body.nameservers)
-        faults.tell()
+        errors, nameservers = BodyErrors(), None
+        with errors:
+            addresses = parse_addresses(body.addresses)
+        with errors:
+            nameservers = None if body.nameservers is None else parse_nameservers(body.nameservers)
+        errors.raise_if_any()
         written: list[dict[str, Any]] = []
         for base in self._base_domains():
             try:
                 key = read_name(f"{base}.")
-                written.append(await self._wildcard(call, key, addresses, given))
+                written.append(await self._wildcard(call, key, addresses, nameservers))
             except ApiError as error:
-                done = [each["zone"] for each in written if each["changed"] and not is_dry(call)]
-                if not done:
+                changed_origins = [item["zone"] for item in written if item["changed"] and not is_dry_run(call)]
+                if not changed_origins:
                     raise
-                told = f"{base}: {error.message} (already changed: {', '.join(done)})"
-                raise error.saying(told) from None
+                message = f"{base}: {error.message} (already changed: {', '.join(changed_origins)})"
+                raise error.with_message(message) from None
         return Reply({"zones": written})
 
     async def _wildcard(
@@ -531,29 +531,29 @@ class ZonesApi(Endpoints, tag="zones"):
         call: Call,
         base: bytes,
         addresses: dict[int, tuple[bytes, ...]],
-        given: list[bytes] | None,
+        nameservers: list[bytes] | None,
     ) -> Any:
         """Set the wildcard records for one base domain, and return the effects."""
-        above = (await self._writes.newest(dry_run=is_dry(call))).find(base, SOA)
-        origin = base if above is None else above.origin
+        parent = (await self._writes.newest(dry_run=is_dry_run(call))).find(base, SOA)
+        origin = base if parent is None else parent.origin
         ttl = call.body.ttl
-        servers = [b"\x02ns" + base] if given is None else given
+        servers = [b"\x02ns" + base] if nameservers is None else nameservers
 
         def records(owner: bytes) -> list[Change]:
             return [
-                Change(owner, rdtype, RRset(rdtype, ttl, found) if found else None)
-                for rdtype, found in addresses.items()
+                Change(owner, rdtype, RRset(rdtype, ttl, items) if items else None)
+                for rdtype, items in addresses.items()
             ]
 
         def make(before: Version | None) -> Plan:
             # Any record under the verification label hides the first wildcard there (RFC 4592 4.4).
-            wildcard = records(b"\x01*" + base) + records(b"\x01*" + _PROOFS + base)
+            wildcard = records(b"\x01*" + base) + records(b"\x01*" + _PROOF_WIRE_LABEL + base)
             if before is not None:
-                return edited(before, wildcard)
+                return plan_edit(before, wildcard)
             soa = zone_forms.ZoneWrite(nameservers=["."])
             times = [getattr(soa, name) for name in SOA_TIMES]
-            contact = contact_of(soa.contact, base)
-            made = apex(
+            contact = parse_contact(soa.contact, base)
+            zone_records = apex_records(
                 origin=base,
                 servers=servers,
                 contact=contact,
@@ -561,15 +561,15 @@ class ZonesApi(Endpoints, tag="zones"):
                 times=times,
                 serial=self._first_serial(),
             )
-            if given is None:
-                made += records(servers[0])
-            return Plan(build(base, made + wildcard), None)
+            if nameservers is None:
+                zone_records += records(servers[0])
+            return Plan(build(base, zone_records + wildcard), None)
 
         change = ZoneChange(
             origin,
             make,
             action="zone.wildcard",
-            dry_run=is_dry(call),
+            dry_run=is_dry_run(call),
             subject={"base_domain": text_of(base)},
         )
         reply = await self._writes.change(call, change)
@@ -578,9 +578,9 @@ class ZonesApi(Endpoints, tag="zones"):
     # ---- helpers ----
 
     def _version(self, origin: bytes) -> Version:
-        version = self._writes.known().zones.version(origin)
+        version = self._writes.loaded().zones.version(origin)
         if version is None:
-            raise self._writes.explained(unknown_zone(origin), origin)
+            raise self._writes.with_hint(unknown_zone(origin), origin)
         return version
 
     def _first_serial(self) -> int:

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, ApiAnswer, connect, done
+from smartgw.cli.client import GATEWAY_OPTIONS, ApiResponse, connect, response_body
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import Command, argument
 
@@ -53,7 +53,7 @@ _TYPES = {
     257: "CAA",
 }
 _FLAGS = ("AA", "TC", "RD", "RA", "AD", "CD")
-_LEFT = (
+_BUDGET_HEADERS = (
     ("x-ratelimit-", "for this address"),
     ("x-ratelimit-identity-", "for this session"),
     ("x-ratelimit-identity-quota-", "in the daily quota"),
@@ -64,30 +64,30 @@ def run(args: argparse.Namespace) -> int:
     api = connect(args, "session")
     query = urlencode({"name": args.name, "type": args.type})
     answer = api.request("GET", f"/api/v3/dns/resolve?{query}")
-    shown = done(answer)
-    print_result(args, shown, _lines(shown, answer))
-    return api.report_absent("dig")
+    result = response_body(answer)
+    print_result(args, result, _lines(result, answer))
+    return api.report_unreachable("dig")
 
 
-def _lines(shown: Mapping[str, Any], answer: ApiAnswer) -> Iterator[str]:
-    status = _STATUS.get(shown["Status"], str(shown["Status"]))
-    flags = " ".join(flag.lower() for flag in _FLAGS if shown[flag])
+def _lines(result: Mapping[str, Any], answer: ApiResponse) -> Iterator[str]:
+    status = _STATUS.get(result["Status"], str(result["Status"]))
+    flags = " ".join(flag.lower() for flag in _FLAGS if result[flag])
     yield f";; status: {status}, flags: {flags}"
-    for question in shown["Question"]:
+    for question in result["Question"]:
         yield f";{question['name']} {_type(question['type'])}"
     for section in ("Answer", "Authority", "Additional"):
-        records = shown.get(section) or ()
+        records = result.get(section) or ()
         if records:
             yield ""
             yield f";; {section.upper()}"
         for record in records:
             yield f"{record['name']} {record['TTL']} {_type(record['type'])} {record['data']}"
     yield ""
-    for prefix, whose in _LEFT:
-        limit = answer.fields.get(f"{prefix}limit")
+    for prefix, scope in _BUDGET_HEADERS:
+        limit = answer.headers.get(f"{prefix}limit")
         if limit is not None:
-            left = answer.fields.get(f"{prefix}remaining")
-            yield f";; {left} of {limit} queries left {whose}"
+            remaining = answer.headers.get(f"{prefix}remaining")
+            yield f";; {remaining} of {limit} queries left {scope}"
 
 
 def _type(number: int) -> str:
@@ -97,7 +97,7 @@ def _type(number: int) -> str:
 COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
         argument("name", metavar="NAME", help="fully qualified name; the trailing dot is optional"),
         argument("type", metavar="TYPE", nargs="?", default="A", help="record type (default: A)"),
     ),

@@ -4,9 +4,9 @@ import argparse
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from smartgw.cli.client import ApiAnswer, ApiClient, action
+from smartgw.cli.client import ApiResponse, ApiClient, action
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import clean, print_result, show, table
+from smartgw.cli.output import sanitize, print_result, print_lines, table
 from smartgw.cli.parser import argument
 
 _ZONE = argument("zone", metavar="ZONE", help="zone name")
@@ -51,7 +51,7 @@ ACTIONS = {
         "check the zone's and its parent's name servers; exit with 1 on a problem", _ZONE
     ),
 }
-_CALLS = {
+_ENDPOINTS = {
     "sign": ("PUT", "dnssec"),
     "rotate-key": ("POST", "dnssec/roll"),
     "unsign": ("DELETE", "dnssec"),
@@ -68,23 +68,23 @@ _STATES = {
 
 def run(api: ApiClient, zone: str, path: str, args: argparse.Namespace) -> int:
     """Run one of ACTIONS on the zone at this API path."""
-    method, rest = _CALLS[args.action]
+    method, suffix = _ENDPOINTS[args.action]
     flags = "&".join(f"{name}=true" for name in ("force", "when_safe") if vars(args).get(name))
-    answer = api.request(method, f"{path}/{rest}?{flags}".removesuffix("?"))
-    found = api.result(advised(answer, zone), name=zone)
+    answer = api.request(method, f"{path}/{suffix}?{flags}".removesuffix("?"))
+    result = api.result(check_unsign_response(answer, zone), name=zone)
     if args.json:
-        print_result(args, found, ())
+        print_result(args, result, ())
     elif args.action == "check":
-        _show_signing(found["dnssec"])
-        show(_checked(found))
+        _show_signing(result["dnssec"])
+        print_lines(_check_lines(result))
     else:
-        _show_signing(found)
-        if found["state"] == "unsigned" and not found["parent_managed"]:
-            show(["If you gave the registrar a DS record that is not published yet, withdraw it."])
-    return 1 if found.get("problems") else 0
+        _show_signing(result)
+        if result["state"] == "unsigned" and not result["parent_managed"]:
+            print_lines(["If you gave the registrar a DS record that is not published yet, withdraw it."])
+    return 1 if result.get("problems") else 0
 
 
-def advised(answer: ApiAnswer, zone: str) -> ApiAnswer:
+def check_unsign_response(answer: ApiResponse, zone: str) -> ApiResponse:
     """Return the response, or raise CommandError with advice if unsigning was rejected."""
     if answer.detail("reason") in ("ds_present", "ds_expected", "parent_unknown"):
         raise CommandError(
@@ -94,42 +94,42 @@ def advised(answer: ApiAnswer, zone: str) -> ApiAnswer:
     return answer
 
 
-def _show_signing(found: Mapping[str, Any]) -> None:
-    show([f"{found['zone']} {_STATES[found['state']]}"])
-    if not found["keys"]:
+def _show_signing(result: Mapping[str, Any]) -> None:
+    print_lines([f"{result['zone']} {_STATES[result['state']]}"])
+    if not result["keys"]:
         return
-    *old, key = found["keys"]
-    if found["parent_managed"] or found["state"] == "unsigning":
-        show([f"key tag: {key['key_tag']}", f"next: {found['next_step']}"])
+    *old, key = result["keys"]
+    if result["parent_managed"] or result["state"] == "unsigning":
+        print_lines([f"key tag: {key['key_tag']}", f"next: {result['next_step']}"])
         return
     if not key["ds_required"]:
-        show(["", "Do NOT set this DS yet: resolvers would fail. See `next` below."])
+        print_lines(["", "Do NOT set this DS yet: resolvers would fail. See `next` below."])
     # Do not wrap these lines, because users copy the values.
     print(
         "",
-        f"  key tag      {key['key_tag']}" + "".join(f" (old: {one['key_tag']})" for one in old),
+        f"  key tag      {key['key_tag']}" + "".join(f" (old: {item['key_tag']})" for item in old),
         f"  algorithm    {key['algorithm']} (ECDSA P-256 with SHA-256)",
         f"  digest type  {key['digest_type']} (SHA-256)",
         f"  digest       {key['digest']}",
         "",
-        clean(f"{found['zone']} IN DS {key['ds']}"),
-        clean(f"{found['zone']} IN DNSKEY {key['flags']} 3 {key['algorithm']} {key['public_key']}"),
+        sanitize(f"{result['zone']} IN DS {key['ds']}"),
+        sanitize(f"{result['zone']} IN DNSKEY {key['flags']} 3 {key['algorithm']} {key['public_key']}"),
         "",
         sep="\n",
     )
-    show([f"next: {found['next_step']}"])
+    print_lines([f"next: {result['next_step']}"])
 
 
-def _checked(found: Mapping[str, Any]) -> Iterator[str]:
+def _check_lines(result: Mapping[str, Any]) -> Iterator[str]:
     servers = [
-        (one["server"], str(one["serial"] or "-"), one["error"] or "ok") for one in found["servers"]
+        (item["server"], str(item["serial"] or "-"), item["error"] or "ok") for item in result["servers"]
     ]
     parent = [
-        (one["server"], ", ".join(map(str, one["key_tags"])) or "-", one["error"] or "ok")
-        for one in found["parent"]
+        (item["server"], ", ".join(map(str, item["key_tags"])) or "-", item["error"] or "ok")
+        for item in result["parent"]
     ]
-    own = ("this gateway", str(found["serial"]), "ok")
-    yield from ("", *table([("NAME SERVER", "SERIAL", "STATE"), own, *servers]), "")
+    local_row = ("this gateway", str(result["serial"]), "ok")
+    yield from ("", *table([("NAME SERVER", "SERIAL", "STATE"), local_row, *servers]), "")
     if parent:
         yield from (*table([("PARENT", "DS", "STATE"), *parent]), "")
-    yield from [f"problem: {problem}" for problem in found["problems"]] or ["no problems"]
+    yield from [f"problem: {problem}" for problem in result["problems"]] or ["no problems"]

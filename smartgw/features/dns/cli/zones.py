@@ -9,20 +9,20 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from smartgw.base.errors import counted
+from smartgw.base.errors import pluralize
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
-    ApiAnswer,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
+    ApiResponse,
     ApiClient,
     action,
     connect,
-    done,
+    response_body,
     print_list,
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import MAX_ROWS, clean, duration, listing, print_result, show, table
+from smartgw.cli.output import MAX_ROWS, sanitize, duration, listing, print_result, print_lines, table
 from smartgw.cli.parser import Command, argument
 from smartgw.features.dns.cli import dnssec
 from smartgw_dns.zones.provider_files import apex_of
@@ -32,7 +32,7 @@ Every change prints the DNS answers that it affects, including those for other n
 to preview a change. Changes reach every gateway within two seconds. Names are relative to the zone
 unless they end with a dot, and @ is the zone apex.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw zones
   smartgw zones create example.com --nameserver ns1.example.net. --nameserver ns2.example.net.
@@ -69,19 +69,19 @@ def run(args: argparse.Namespace) -> int:
     match args.action:
         case "list" | "show" | "export":
             {"list": _list, "show": _show, "export": _export}[args.action](api, args)
-            return api.report_absent("zones")
+            return api.report_unreachable("zones")
         case "import":
             return _import(api, args)
         case "wildcard":
             body = {"addresses": args.addresses}
             path = f"/api/v3/dns/app-wildcards{_query(args)}"
-            told = api.put(path, body)
-            return print_result(args, told, _effects(told["zones"]))
+            results = api.put(path, body)
+            return print_result(args, results, _effects(results["zones"]))
     written = api.result(_write(api, args), name=_dotted(args.zone))
     return print_result(args, written, _effects([written]))
 
 
-def _write(api: ApiClient, args: argparse.Namespace) -> ApiAnswer:
+def _write(api: ApiClient, args: argparse.Namespace) -> ApiResponse:
     path, query = _path(args.zone), _query(args)
     match args.action:
         case "create":
@@ -91,17 +91,17 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiAnswer:
             return api.request("PUT", f"{path}{query}", body)
         case "set":
             body = {"ttl": args.ttl, "rdata": args.rdata}
-            return api.request("PUT", f"{_place(args)}{query}", body)
+            return api.request("PUT", f"{_rrset_path(args)}{query}", body)
         case "delete" if args.name is None:
             if args.force:
                 query += "&force=true" if query else "?force=true"
-            return dnssec.advised(api.request("DELETE", f"{path}{query}"), args.zone)
+            return dnssec.check_unsign_response(api.request("DELETE", f"{path}{query}"), args.zone)
         case "delete":
             if args.type is None:
                 raise CommandError(
                     "specify a record type after the name, or omit both to delete the whole zone"
                 )
-            return api.request("DELETE", f"{_place(args)}{query}")
+            return api.request("DELETE", f"{_rrset_path(args)}{query}")
     return _send_file(api, args.zone, _read(args.file), query)
 
 
@@ -109,22 +109,22 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiAnswer:
 
 
 def _list(api: ApiClient, args: argparse.Namespace) -> None:
-    found = api.list_all(ZONES, "zones")
-    print_list(args, found, _table(found["zones"]))
+    listing_data = api.list_all(ZONES, "zones")
+    print_list(args, listing_data, _table(listing_data["zones"]))
 
 
 def _table(zones: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     columns = {"ZONE": "zone", "SERIAL": "serial", "RECORDS": "records", "CHANGED": "updated_at"}
     if any(zone.get("dnssec", "unsigned") != "unsigned" for zone in zones):
         columns["DNSSEC"] = "dnssec"
-    rows = [[str(zone[member]) for member in columns.values()] for zone in zones]
-    nothing = "No zones. To create one, run: smartgw zones create ZONE --nameserver NAME"
-    yield from listing([*columns], rows, nothing)
-    copies = [(zone["zone"], one) for zone in zones for one in zone.get("secondaries", ())]
+    rows = [[str(zone[field_name]) for field_name in columns.values()] for zone in zones]
+    empty_message = "No zones. To create one, run: smartgw zones create ZONE --nameserver NAME"
+    yield from listing([*columns], rows, empty_message)
+    copies = [(zone["zone"], item) for zone in zones for item in zone.get("secondaries", ())]
     if copies:
         copies.sort(key=lambda copy: copy[1]["behind_seconds"] is None)
         rows = [
-            [zone, one["address"], str(one["serial"] or "-"), _lag(one)] for zone, one in copies
+            [zone, item["address"], str(item["serial"] or "-"), _lag(item)] for zone, item in copies
         ]
         yield from ("", *listing(("ZONE", "SECONDARY", "SERIAL", "STATE"), rows, ""))
 
@@ -137,14 +137,14 @@ def _lag(secondary: Mapping[str, Any]) -> str:
 
 
 def _show(api: ApiClient, args: argparse.Namespace) -> None:
-    wanted = {}
+    filters = {}
     if args.name is not None:
-        wanted["name"] = _absolute(args.name, args.zone)
+        filters["name"] = _absolute(args.name, args.zone)
     if args.type is not None:
-        wanted["type"] = args.type
+        filters["type"] = args.type
     rrsets: list[dict[str, Any]] = []
 
-    for page in api.pages(f"{_path(args.zone)}/rrsets", wanted, name=_dotted(args.zone)):
+    for page in api.pages(f"{_path(args.zone)}/rrsets", filters, name=_dotted(args.zone)):
         rrsets += page["rrsets"]
         if len(rrsets) > MAX_ROWS and not args.json:
             break
@@ -153,9 +153,9 @@ def _show(api: ApiClient, args: argparse.Namespace) -> None:
         for rrset in rrsets[:MAX_ROWS]
         for rdata in rrset["rdata"]
     ]
-    more = [f"... and more; smartgw zones export {args.zone}"] if len(rrsets) > MAX_ROWS else []
-    found = {"zone": _dotted(args.zone), "serial": page["serial"], "rrsets": rrsets}
-    print_result(args, found, chain(table(rows) if rows else ["no such records"], more))
+    truncation_note = [f"... and more; smartgw zones export {args.zone}"] if len(rrsets) > MAX_ROWS else []
+    result = {"zone": _dotted(args.zone), "serial": page["serial"], "rrsets": rrsets}
+    print_result(args, result, chain(table(rows) if rows else ["no such records"], truncation_note))
 
 
 def _export(api: ApiClient, args: argparse.Namespace) -> None:
@@ -178,59 +178,59 @@ def _import(api: ApiClient, args: argparse.Namespace) -> int:
     files = list(_files(args.files))
     if args.zone is not None and len(files) != 1:
         raise CommandError("--zone can be used only with a single file")
-    told: list[dict[str, Any]] = []
-    refused = 0
-    since = time.monotonic()
+    results: list[dict[str, Any]] = []
+    rejected = 0
+    last_progress = time.monotonic()
     for number, path in enumerate(files, 1):
         data = _read(path)
-        zone = args.zone or zone_of(path, data)
+        zone = args.zone or infer_origin(path, data)
         answer = _send_file(api, zone, data, _query(args))
         while answer.status == 429:
             # Services are rate limited, so wait and retry.
-            time.sleep(float(answer.fields.get("retry-after", 1)))
+            time.sleep(float(answer.headers.get("retry-after", 1)))
             answer = _send_file(api, zone, data, _query(args))
         if answer.status in (200, 201):
-            told.append(answer.body)
+            results.append(answer.body)
         elif answer.status in (400, 409, 413):
-            refused += 1
+            rejected += 1
             line = answer.detail("line")
-            where = f"{path}:{line}" if line else str(path)
+            location = f"{path}:{line}" if line else str(path)
             text = re.sub(r"^line \d+: ", "", answer.error)
-            print(clean(f"{where}: {text}"), file=sys.stderr)
+            print(sanitize(f"{location}: {text}"), file=sys.stderr)
         else:
             try:
-                done(answer)
+                response_body(answer)
             except CommandError as error:
-                before = f" ({len(told)} of {len(files)} imported)" if len(files) > 1 else ""
-                raise CommandError(f"{path}: {error}{before}") from None
-        if len(files) > 1 and time.monotonic() > since + PROGRESS_SECONDS:
-            since = time.monotonic()
+                progress = f" ({len(results)} of {len(files)} imported)" if len(files) > 1 else ""
+                raise CommandError(f"{path}: {error}{progress}") from None
+        if len(files) > 1 and time.monotonic() > last_progress + PROGRESS_SECONDS:
+            last_progress = time.monotonic()
             print(f"  {number:,} of {len(files):,} zones", file=sys.stderr, flush=True)
     if len(files) > 1 and not args.json:
-        records = sum(one["records"] for one in told)
-        made = f"{counted(len(told), 'zone')} with {counted(records, 'record')}"
-        show([f"{'Would import' if args.dry_run else 'Imported'} {made}, {refused:,} rejected"])
-    elif told:
-        print_result(args, told[0] if len(files) == 1 else {"zones": told}, _effects(told))
-    return 1 if refused else 0
+        records = sum(item["records"] for item in results)
+        summary = f"{pluralize(len(results), 'zone')} with {pluralize(records, 'record')}"
+        print_lines([f"{'Would import' if args.dry_run else 'Imported'} {summary}, {rejected:,} rejected"])
+    elif results:
+        print_result(args, results[0] if len(files) == 1 else {"zones": results}, _effects(results))
+    return 1 if rejected else 0
 
 
-def zone_of(path: Path, data: bytes) -> str:
+def infer_origin(path: Path, data: bytes) -> str:
     """Infer a zone file's origin from its SOA record, its first $ORIGIN or its file name."""
     apex = apex_of(data.decode("utf-8-sig", "replace"))
     if apex is not None:
         return apex
-    found, first = _ORIGIN.search(data), _RECORD.search(data)
-    if found is not None and (first is None or found.start() < first.start()):
-        return found[1].decode()
-    named = _FILE_NAME.match(path.name)
-    return named[1] if named else path.name
+    origin_match, first = _ORIGIN.search(data), _RECORD.search(data)
+    if origin_match is not None and (first is None or origin_match.start() < first.start()):
+        return origin_match[1].decode()
+    name_match = _FILE_NAME.match(path.name)
+    return name_match[1] if name_match else path.name
 
 
 def _files(paths: Iterable[Path]) -> Iterator[Path]:
     for path in paths:
         if path.is_dir():
-            yield from sorted(one for one in path.iterdir() if one.is_file())
+            yield from sorted(item for item in path.iterdir() if item.is_file())
         else:
             yield path
 
@@ -242,9 +242,9 @@ def _read(path: Path) -> bytes:
         raise CommandError(f"{path}: {error.strerror}") from None
 
 
-def _send_file(api: ApiClient, zone: str, data: bytes, query: str) -> ApiAnswer:
-    fields = {"Content-Type": MASTER}
-    return api.request("PUT", f"{_path(zone)}/file{query}", data, headers=fields)
+def _send_file(api: ApiClient, zone: str, data: bytes, query: str) -> ApiResponse:
+    headers = {"Content-Type": MASTER}
+    return api.request("PUT", f"{_path(zone)}/file{query}", data, headers=headers)
 
 
 # ---- output ----
@@ -252,23 +252,23 @@ def _send_file(api: ApiClient, zone: str, data: bytes, query: str) -> ApiAnswer:
 
 def _effects(written: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield the output lines that describe the effects of a change."""
-    for one in written:
-        yield from (_headline(one), *_lines(one["direct"]))
-        if one["indirect"]:
-            yield from ("other answers that change:", *_lines(one["indirect"], messages=True))
-        if not one["complete"]:
+    for item in written:
+        yield from (_headline(item), *_lines(item["direct"]))
+        if item["indirect"]:
+            yield from ("other answers that change:", *_lines(item["indirect"], messages=True))
+        if not item["complete"]:
             yield "... and more"
-        yield from (f"advice: {advice['message']}" for advice in one["advice"])
+        yield from (f"advice: {advice['message']}" for advice in item["advice"])
 
 
-def _headline(one: Mapping[str, Any]) -> str:
-    would = "would be" if one["dry_run"] else "is"
-    if one["serial"] is None:
-        return f"{one['zone']} {would} deleted"
-    state = f"serial {one['serial']}, {counted(one['records'], 'record')}"
-    if not one["changed"]:
-        return f"{one['zone']} is unchanged: {state}"
-    return f"{one['zone']} {would} at {state}"
+def _headline(item: Mapping[str, Any]) -> str:
+    verb = "would be" if item["dry_run"] else "is"
+    if item["serial"] is None:
+        return f"{item['zone']} {verb} deleted"
+    state = f"serial {item['serial']}, {pluralize(item['records'], 'record')}"
+    if not item["changed"]:
+        return f"{item['zone']} is unchanged: {state}"
+    return f"{item['zone']} {verb} at {state}"
 
 
 def _lines(changes: Iterable[Mapping[str, Any]], *, messages: bool = False) -> Iterator[str]:
@@ -276,14 +276,14 @@ def _lines(changes: Iterable[Mapping[str, Any]], *, messages: bool = False) -> I
         if messages:
             yield f"  {change['message']}"
         before, after = change["before"], change["after"]
-        gone = [line for line in _shown(before) if line not in _shown(after)]
-        new = [line for line in _shown(after) if line not in _shown(before)]
+        removed = [line for line in _answer_lines(before) if line not in _answer_lines(after)]
+        new = [line for line in _answer_lines(after) if line not in _answer_lines(before)]
         # A name outside all zones had no records, and "- REFUSED" would read as a failure.
-        yield from (f"  - {line}" for line in gone if line != "REFUSED")
+        yield from (f"  - {line}" for line in removed if line != "REFUSED")
         yield from (f"  + {line}" for line in new)
 
 
-def _shown(answer: Mapping[str, Any]) -> list[str]:
+def _answer_lines(answer: Mapping[str, Any]) -> list[str]:
     records: list[str] = answer["records"]
     status = answer["status"]
     return records if records else ["no records" if status == "NOERROR" else status]
@@ -296,7 +296,7 @@ def _path(zone: str) -> str:
     return f"{ZONES}/{segment(_dotted(zone))}"
 
 
-def _place(args: argparse.Namespace) -> str:
+def _rrset_path(args: argparse.Namespace) -> str:
     name = segment(_absolute(args.name, args.zone))
     return f"{_path(args.zone)}/rrsets/{name}/{segment(args.type)}"
 
@@ -320,7 +320,7 @@ def _query(args: argparse.Namespace) -> str:
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     actions={
         "list": action("list zones"),

@@ -12,13 +12,13 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import clash, not_stored
+from smartgw.control.api.resources import conflict_error, not_stored
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import DRAINS, MAX_DRAINS, HostDrain
-from smartgw.state.interface import ChangeRefused, Conflict, DurableState, StateUnavailable
+from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 
 CONFIRM_SECONDS: Final = 5.0
 """How long to wait for all gateways to apply a host drain."""
@@ -92,7 +92,7 @@ class DrainApi(Endpoints, tag="gateway"):
                 "cluster: can only be used together with host",
                 pointer="/cluster",
             )
-        leaving = self._gateway.leaving
+        leaving = self._gateway.drain
         before = {"phase": leaving.phase.value}
         if not body.undo:
             await leaving.begin()
@@ -100,21 +100,21 @@ class DrainApi(Endpoints, tag="gateway"):
             raise ApiError(
                 409, "shutting_down", "the gateway is shutting down, which cannot be undone"
             )
-        done = {"phase": leaving.phase.value}
+        result = {"phase": leaving.phase.value}
         action = "drain.undo" if body.undo else "drain"
-        await self._gateway.audit.note(call.service, call.request_id, action, {}, before, done)
-        return Reply(done)
+        await self._gateway.audit.record(call.service, call.request_id, action, {}, before, result)
+        return Reply(result)
 
     async def _drain_host(self, call: Call, drain: HostDrain, *, undo: bool) -> Reply:
         host = self._hosts.find(drain.host_id) if self._is_local(drain) else None
         before = None if host is None else {"state": str(host.state)}
         shared = await self._apply(drain, undo=undo)
-        done = {"host": drain.host_id, "cluster": drain.cluster, "drained": not undo}
+        result = {"host": drain.host_id, "cluster": drain.cluster, "drained": not undo}
         action = "drain.undo" if undo else "drain"
         subject = {"host_id": drain.host_id}
-        await self._gateway.audit.note(call.service, call.request_id, action, subject, before, done)
-        pending = await self._unconfirmed(drain) if shared else []
-        return Reply({**done, "shared": shared, "pending": pending})
+        await self._gateway.audit.record(call.service, call.request_id, action, subject, before, result)
+        pending = await self._wait_for_confirmations(drain) if shared else []
+        return Reply({**result, "shared": shared, "pending": pending})
 
     @property
     def _cluster(self) -> str:
@@ -125,16 +125,16 @@ class DrainApi(Endpoints, tag="gateway"):
 
     async def _locate(self, host_id: str, cluster: str | None, *, undo: bool) -> HostDrain:
         """Find a host's cluster, preferring the local cluster. Raises ApiError."""
-        durable = self._gateway.durable
-        drains = [] if durable is None else [*durable.desired.listed_records(DRAINS, HostDrain)]
+        durable = self._gateway.store
+        drains = [] if durable is None else [*durable.state.listed_records(DRAINS, HostDrain)]
         # A drain can be undone even when its host is gone.
-        clusters = {one.cluster for one in drains if undo and one.host_id == host_id}
+        clusters = {entry.cluster for entry in drains if undo and entry.host_id == host_id}
         if self._hosts.find(host_id) is not None:
             clusters.add(self._cluster)
         if (cluster or self._cluster) in clusters:
             return HostDrain(cluster or self._cluster, host_id)
         if cluster is not None or not clusters:
-            answers = await self._gateway.api.relay.survey(
+            answers = await self._gateway.api.relay.query_all(
                 HostsApi.operations["read_host"], {"host_id": host_id}
             )
             clusters = {name.partition("/")[0] for name, host in answers.items() if host}
@@ -152,40 +152,40 @@ class DrainApi(Endpoints, tag="gateway"):
 
     async def _apply(self, drain: HostDrain, *, undo: bool) -> bool:
         """Store a drain or remove it. Return False if it applies to this gateway only."""
-        durable = self._gateway.durable
+        durable = self._gateway.store
         shared = False
         if durable is not None:
             try:
-                await _store(durable, drain, undo=undo)
+                await _store_drain(durable, drain, undo=undo)
                 shared = True
             except StateUnavailable as error:
                 # An operator must be able to take a bad host out during a NATS outage, too.
-                if not self._is_local(drain) or durable.desired.record(drain.key) is not None:
+                if not self._is_local(drain) or durable.state.record(drain.key) is not None:
                     raise not_stored(error) from None
-            except ChangeRefused as refused:
+            except ChangeRefused as rejection:
                 # The same applies during an upgrade and while the bucket is missing.
-                is_temporary = refused.reason in ("gateway_too_old", "bucket_lost")
+                is_temporary = rejection.reason in ("gateway_too_old", "bucket_lost")
                 if not (is_temporary and self._is_local(drain)):
                     raise
         if self._is_local(drain) and (undo or not shared):
             self._hosts.drain(drain.host_id, undo=undo)
         return shared
 
-    async def _unconfirmed(self, drain: HostDrain) -> list[str]:
+    async def _wait_for_confirmations(self, drain: HostDrain) -> list[str]:
         """Wait for the gateways, and return those of the host's cluster that have not confirmed."""
-        durable = self._gateway.durable
+        durable = self._gateway.store
         assert durable is not None
-        answers = await self._gateway.acks.wait(durable.desired.generation, CONFIRM_SECONDS)
+        answers = await self._gateway.acks.wait(durable.state.generation, CONFIRM_SECONDS)
         remote = {
-            one.report.name for one in self._gateway.heartbeat.presence() if one.report.tenants
+            entry.report.name for entry in self._gateway.heartbeat.presence() if entry.report.tenants
         }
         waiting = {*answers.silent, *answers.refused} - remote
         return sorted(name for name in waiting if name.startswith(f"{drain.cluster}/"))
 
 
-async def _store(durable: DurableState, drain: HostDrain, *, undo: bool) -> None:
+async def _store_drain(durable: StateStore, drain: HostDrain, *, undo: bool) -> None:
     """Write or delete the record of a drain. Raises StateUnavailable, ChangeRefused, ApiError."""
-    desired = durable.desired
+    desired = durable.state
     if not undo and drain.key not in desired.records and len(desired.listed(DRAINS)) >= MAX_DRAINS:
         message = (
             f"the limit of {MAX_DRAINS:,} drained hosts has been reached; undrain hosts that no "
@@ -195,4 +195,4 @@ async def _store(durable: DurableState, drain: HostDrain, *, undo: bool) -> None
     try:
         await (durable.delete(drain.key) if undo else durable.write(drain))
     except Conflict:
-        raise clash() from None
+        raise conflict_error() from None

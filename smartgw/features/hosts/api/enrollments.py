@@ -27,20 +27,20 @@ from smartgw.features.hosts.api.models import (
 )
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.state.desired import Desired, Stored
+from smartgw.state.desired import ConfigState, Stored
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_id
 
 
-def enrollment_of(cluster: str, host_id: str, wanted: EnrollmentWrite) -> Enrollment:
+def enrollment_of(cluster: str, host_id: str, body: EnrollmentWrite) -> Enrollment:
     """Build an enrollment record from a request body."""
-    key, apps = PublicKey.parse(wanted.key), tuple(wanted.apps)
-    expires = None if wanted.expires is None else models.unix_of(wanted.expires)
+    key, apps = PublicKey.parse(body.key), tuple(body.apps)
+    expires = None if body.expires is None else models.parse_unix_time(body.expires)
     return Enrollment(host_id, key, cluster, apps, expires)
 
 
-def _enrollment_json(desired: Desired, enrollment: Enrollment) -> dict[str, Any]:
+def _enrollment_json(desired: ConfigState, enrollment: Enrollment) -> dict[str, Any]:
     return {
         "host_id": enrollment.host_id,
         "cluster": enrollment.cluster,
@@ -98,16 +98,16 @@ class TokensApi(Endpoints, tag="enrollments"):
     """API operations for enrollment tokens.
 
     Args:
-        dialed: returns a cluster's tunnel URL, if known, and the keys that hosts should pin.
+        tunnel_address: returns a cluster's tunnel URL, if known, and the keys that hosts should pin.
     """
 
     def __init__(
-        self, context: Context, dialed: Callable[[str], tuple[str | None, tuple[str, ...]]]
+        self, context: Context, tunnel_address: Callable[[str], tuple[str | None, tuple[str, ...]]]
     ) -> None:
         self._context = context
-        self._dialed = dialed
+        self._tunnel_address = tunnel_address
         self._tokens = Records(
-            lambda: context.durable,
+            lambda: context.store,
             context.audit,
             kind=TOKENS,
             name="enrollment_token",
@@ -143,19 +143,19 @@ class TokensApi(Endpoints, tag="enrollments"):
         A host presents the token's secret the first time it connects to a gateway of the cluster.
         This operation is idempotent, and a token cannot be modified.
         """
-        cluster, token_id = _token(call)
+        cluster, token_id = _parse_token_path(call)
         token = EnrollmentToken(
             token_id,
             body.digest,
             apps=tuple(body.apps),
             uses=body.uses,
-            expires=models.unix_of(body.expires),
+            expires=models.parse_unix_time(body.expires),
             prefix=body.prefix,
             cluster=cluster,
             ephemeral=body.ephemeral,
         )
-        durable = self._context.durable
-        found = durable and durable.desired.records.get(token_key(cluster, token_id))
+        durable = self._context.store
+        found = durable and durable.state.records.get(token_key(cluster, token_id))
         if isinstance(found, Stored) and isinstance(found.record, EnrollmentToken):
             # Preserve the hosts that are already enrolled.
             if replace(found.record, hosts=(), ended=0) != token:
@@ -180,12 +180,12 @@ class TokensApi(Endpoints, tag="enrollments"):
 
         The hosts stop receiving traffic and their connections are closed within two seconds.
         """
-        cluster, token_id = _token(call)
+        cluster, token_id = _parse_token_path(call)
         subject = {"token_id": token_id, "cluster": cluster}
         return await self._tokens.delete(call, token_key(cluster, token_id), subject)
 
-    def _token_json(self, desired: Desired, token: EnrollmentToken) -> dict[str, Any]:
-        url, pins = self._dialed(token.cluster)
+    def _token_json(self, desired: ConfigState, token: EnrollmentToken) -> dict[str, Any]:
+        url, pins = self._tunnel_address(token.cluster)
         return {
             "token_id": token.token_id,
             "cluster": token.cluster,
@@ -201,6 +201,6 @@ class TokensApi(Endpoints, tag="enrollments"):
         }
 
 
-def _token(call: Call) -> tuple[str, str]:
+def _parse_token_path(call: Call) -> tuple[str, str]:
     cluster = parameter(_check_cluster, call.path["cluster"], "cluster")
     return cluster, parameter(partial(check_id, "token id"), call.path["token_id"], "token_id")

@@ -26,10 +26,10 @@ from smartgw.control.context import Context
 from smartgw.features.hosts.api.models import HostDetail, HostDetailList, HostSummaryList
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw.features.hosts.status import HOSTS_AT_ONCE
+from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw_hosts.registry.records import HostRecord
 
-KEPT_SECONDS = 1.0
+HOST_LIST_CACHE_SECONDS = 1.0
 """Maximum age of a cached list of hosts."""
 
 
@@ -48,8 +48,8 @@ class HostsApi(Endpoints, tag="hosts"):
         self._gateway = gateway
         self._known = known
         self._dialed = dialed
-        self._made_at = float("-inf")
-        self._made = asyncio.Lock()
+        self._cached_at = float("-inf")
+        self._cache_lock = asyncio.Lock()
         self._hosts: list[tuple[str, str]] = []
         self.bounds = relay.extend(self.bounds)
 
@@ -65,16 +65,16 @@ class HostsApi(Endpoints, tag="hosts"):
         Returns every host known to this gateway, with its state, the reason for that state and when
         it last changed.
         """
-        later = (host for host in self._known.all() if host.host_id > query.cursor)
-        found = heapq.nsmallest(query.limit + 1, later, key=lambda host: host.host_id)
-        more = len(found) > query.limit
+        after_cursor = (host for host in self._known.all() if host.host_id > query.cursor)
+        found = heapq.nsmallest(query.limit + 1, after_cursor, key=lambda host: host.host_id)
+        has_more = len(found) > query.limit
         found = found[: query.limit]
         now, dialed = time.monotonic(), self._dialed
         offset = time.time() - now
         return Reply(
             {
                 "hosts": [host_json(host, now, offset, dialed, self._is_closed) for host in found],
-                "next_cursor": found[-1].host_id if more else None,
+                "next_cursor": found[-1].host_id if has_more else None,
             }
         )
 
@@ -104,22 +104,22 @@ class HostsApi(Endpoints, tag="hosts"):
 
         Returns the verified hosts of this cluster. The list is cached for up to one second.
         """
-        async with self._made:
-            if time.monotonic() - self._made_at >= KEPT_SECONDS:
-                self._hosts = await self._make()
-                self._made_at = time.monotonic()
+        async with self._cache_lock:
+            if time.monotonic() - self._cached_at >= HOST_LIST_CACHE_SECONDS:
+                self._hosts = await self._serialize_hosts()
+                self._cached_at = time.monotonic()
         hosts = self._hosts
         start = bisect_right(hosts, query.cursor, key=itemgetter(0))
         page = hosts[start : start + query.limit]
-        following = json.dumps(page[-1][0] if start + query.limit < len(hosts) else None)
+        next_cursor = json.dumps(page[-1][0] if start + query.limit < len(hosts) else None)
         found = ",".join(text for _, text in page)
-        return json_body(f'{{"hosts":[{found}],"next_cursor":{following}}}\n')
+        return json_body(f'{{"hosts":[{found}],"next_cursor":{next_cursor}}}\n')
 
-    async def _make(self) -> list[tuple[str, str]]:
+    async def _serialize_hosts(self) -> list[tuple[str, str]]:
         """Serialize all hosts in batches, yielding to the event loop between batches."""
         known = self._known.all()
         runs: list[list[tuple[str, str]]] = []
-        for start in range(0, len(known), HOSTS_AT_ONCE):
+        for start in range(0, len(known), HOST_BATCH_SIZE):
             runs.append(
                 sorted(
                     (
@@ -133,17 +133,17 @@ class HostsApi(Endpoints, tag="hosts"):
                             separators=(",", ":"),
                         ),
                     )
-                    for host in known[start : start + HOSTS_AT_ONCE]
+                    for host in known[start : start + HOST_BATCH_SIZE]
                     if host.verified_at is not None
                 )
             )
             await asyncio.sleep(0)
-        made: list[tuple[str, str]] = []
+        merged: list[tuple[str, str]] = []
         for entry in heapq.merge(*runs):
-            made.append(entry)
-            if len(made) % HOSTS_AT_ONCE == 0:
+            merged.append(entry)
+            if len(merged) % HOST_BATCH_SIZE == 0:
                 await asyncio.sleep(0)
-        return made
+        return merged
 
 
 def unknown_host(host_id: str) -> ApiError:
@@ -191,12 +191,12 @@ def host_json(
         "boot": host.boot,
         "tunnels": [
             {
-                "replica": place,
+                "replica": replica,
                 "since": rfc3339(tunnel.since + offset),
                 "seconds": round(now - tunnel.since, 3),
                 "rtt_seconds": round(tunnel.round_trip, 4) or None,
             }
-            for (place, _), tunnel in tunnels.items()
+            for (replica, _), tunnel in tunnels.items()
         ],
         "last_tunnel_end": (dialed and dialed.last_end(host.host_id)) or None,
     }

@@ -2,7 +2,7 @@
 
 import argparse
 
-from smartgw.cli.client import GATEWAY, WHERE, ApiClient, connect
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, ApiClient, connect
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import Command, argument
@@ -16,7 +16,7 @@ undrain` or restart it.
 A drained host gets no new requests from any gateway, but its in-flight requests continue. The host
 can be in any cluster. It stays drained until you undrain it, even if it or a gateway restarts.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw drain --endpoint 127.0.0.1:9080
   smartgw undrain --endpoint 127.0.0.1:9080
@@ -34,11 +34,11 @@ def run(args: argparse.Namespace) -> int:
     if args.cluster:
         raise CommandError("--cluster can only be used together with --host")
     if len(api.gateways) > 1:
-        named = ", ".join(gateway.address for gateway in api.gateways)
-        raise CommandError(f"the demo has several gateways; choose one with --endpoint: {named}")
+        addresses = ", ".join(gateway.address for gateway in api.gateways)
+        raise CommandError(f"the demo has several gateways; choose one with --endpoint: {addresses}")
     answer = api.post("/api/v3/drain", {"undo": args.undo})
-    words = {"serving": "in use", "drained": "drained"}.get(answer["phase"], "draining")
-    return print_result(args, answer, [f"the gateway at {api.responder.address} is {words}"])
+    status = {"serving": "in use", "drained": "drained"}.get(answer["phase"], "draining")
+    return print_result(args, answer, [f"the gateway at {api.responder.address} is {status}"])
 
 
 def _drain_host(api: ApiClient, args: argparse.Namespace) -> int:
@@ -50,15 +50,15 @@ def _drain_host(api: ApiClient, args: argparse.Namespace) -> int:
     if answer.get("shared"):
         lines = [f"{text} in cluster {answer['cluster']}"]
     else:
-        why = "the shared state is unavailable, or a gateway is too old"
-        lines = [f"{text} on this gateway only: {why}"]
+        reason = "the shared state is unavailable, or a gateway is too old"
+        lines = [f"{text} on this gateway only: {reason}"]
     if pending := answer.get("pending"):
         lines.append(f"not confirmed yet by {', '.join(pending)}; see smartgw gateways")
     return print_result(args, answer, lines)
 
 
 _ARGUMENTS = (
-    *GATEWAY,
+    *GATEWAY_OPTIONS,
     argument("--host", metavar="HOST", help="act on this host instead of the gateway"),
     argument(
         "--cluster", metavar="ID", help="the host's cluster, if its ID exists in several clusters"

@@ -6,30 +6,30 @@ from typing import Any
 
 from smartgw.cli import installation
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
     action,
-    ask,
-    ask_each,
-    done,
+    send_api_request,
+    query_gateways,
+    response_body,
     endpoints,
-    name_silent,
+    report_failed_gateways,
     segment,
     suggestion,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import beside, duration, print_result
+from smartgw.cli.output import with_label, duration, print_result
 from smartgw.cli.parser import Command, argument
 from smartgw.cli.tables import hosts_table
-from smartgw.cli.traffic import wrong_requests, wrong_table
+from smartgw.cli.traffic import failed_requests, failed_requests_table
 from smartgw_hosts.registry.records import HostState
 
 EXAMPLES = f"""\
 Shows the hosts of all clusters, as reported by one gateway in each cluster.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw hosts
   smartgw hosts list --state unhealthy
@@ -39,13 +39,13 @@ examples:
 
 
 def run(args: argparse.Namespace) -> int:
-    gateways, missing = installation.everywhere(endpoints(args))
-    found = ask_each(gateways, lambda gateway: {"hosts": _of(gateway, args)})
-    told = [gateway for gateway in found if "error" not in gateway]
+    gateways, missing = installation.all_endpoints(endpoints(args))
+    found = query_gateways(gateways, lambda gateway: {"hosts": _fetch_hosts(gateway, args)})
+    responses = [gateway for gateway in found if "error" not in gateway]
     print_result(args, {"gateways": found}, _sections(gateways, found, args))
-    installation.warn_of_missing("hosts", missing)
-    code = name_silent("hosts", found)
-    if args.host is None or not told or any(gateway["hosts"] for gateway in told):
+    installation.warn_about_missing_clusters("hosts", missing)
+    code = report_failed_gateways("hosts", found)
+    if args.host is None or not responses or any(gateway["hosts"] for gateway in responses):
         return code
     if code or missing:
         # The host may belong to a gateway that did not respond.
@@ -67,13 +67,13 @@ def _sections(
             yield from _lines(gateway["hosts"], args)
 
 
-def _of(gateway: ApiEndpoint, args: argparse.Namespace) -> list[dict[str, Any]]:
+def _fetch_hosts(gateway: ApiEndpoint, args: argparse.Namespace) -> list[dict[str, Any]]:
     """Return the requested hosts of a gateway."""
     if args.host is not None:
-        answer = ask(gateway, "GET", f"/api/v3/hosts/{segment(args.host)}")
+        answer = send_api_request(gateway, "GET", f"/api/v3/hosts/{segment(args.host)}")
         if answer.status == 404:
             return []
-        found = [{**done(answer), "wrong": wrong_requests(gateway, host=args.host)}]
+        found = [{**response_body(answer), "wrong": failed_requests(gateway, host=args.host)}]
     else:
         found = [
             host for page in ApiClient(gateway).pages("/api/v3/hosts") for host in page["hosts"]
@@ -91,25 +91,25 @@ def _lines(hosts: Sequence[Mapping[str, Any]], args: argparse.Namespace) -> Iter
     for host in hosts:
         for name, value in host.items():
             if name == "wrong":
-                yield from wrong_table(value)
+                yield from failed_requests_table(value)
                 continue
             if name == "tunnels":
-                value = "; ".join(_tunnel(one) for one in value)
+                value = "; ".join(_format_tunnel(tunnel) for tunnel in value)
             if name == "refused_apps":
                 value = [f"{app['app_id']}: {app['reason']}" for app in value]
             text = ", ".join(value) if isinstance(value, list) else value
-            yield from beside(f"{name:<16} ", "-" if text in (None, "") else str(text))
+            yield from with_label(f"{name:<16} ", "-" if text in (None, "") else str(text))
 
 
-def _tunnel(tunnel: Mapping[str, Any]) -> str:
-    far = tunnel["rtt_seconds"]
-    how_far = "" if far is None else f", {far * 1000:.1f} ms away"
-    return f"{tunnel['replica']} for {duration(tunnel['seconds'])}{how_far}"
+def _format_tunnel(tunnel: Mapping[str, Any]) -> str:
+    rtt = tunnel["rtt_seconds"]
+    latency = "" if rtt is None else f", {rtt * 1000:.1f} ms away"
+    return f"{tunnel['replica']} for {duration(tunnel['seconds'])}{latency}"
 
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     defaults={"host": None},
     actions={

@@ -30,61 +30,61 @@ examples:
   smartgw replay discovery.jsonl --history shop-1
 """
 
-MAX_NAMED = 20
+MAX_LISTED_HOSTS = 20
 
 
 def run(args: argparse.Namespace) -> int:
-    from smartgw_hosts.registry.event_log import Player, TapeRefused
+    from smartgw_hosts.registry.event_log import Player, InvalidRecording
     from smartgw_hosts.registry.records import Ignored, Update
 
     player = Player()
     last: RecordedInput | None = None
-    told = False
+    printed = False
     seen: set[str] = set()
     try:
         with args.file.open("rb") as file:
-            for entry in _until(file, args):
+            for entry in _read_until(file, args):
                 before = player.pool.record(args.history) if args.history else None
                 actions = player.play(entry)
                 if args.history:
                     after = player.pool.record(args.history)
                     refused = [a for a in actions if isinstance(a, Ignored)]
-                    why = next((a for a in refused if a.host_id == args.history), None)
-                    if why is not None or _changed(before, after):
-                        _tell(entry, before, after, why, args)
-                        told = True
+                    rejection = next((a for a in refused if a.host_id == args.history), None)
+                    if rejection is not None or _changed(before, after):
+                        _print_change(entry, before, after, rejection, args)
+                        printed = True
                     seen.update(a.record.host_id for a in actions if isinstance(a, Update))
                 last = entry
     except OSError as error:
         raise CommandError(
             f"{args.file}: {error.strerror}; specify the path of a recording"
         ) from None
-    except TapeRefused as error:
+    except InvalidRecording as error:
         raise CommandError(
             f"{args.file}: {error}; use --until LINE to replay the lines before it"
         ) from None
     if last is None:
-        where = (
+        problem = (
             "the recording starts after that time"
             if args.at is not None
             else "contains no complete line"
         )
         older = args.file.with_name(f"{args.file.name}.1")
-        raise CommandError(f"{args.file}: {where}" + f"; try {older}" * older.exists())
+        raise CommandError(f"{args.file}: {problem}" + f"; try {older}" * older.exists())
     if args.history:
         # A recording starts with a snapshot of the hosts known at that time.
         seen.update(record.host_id for record in player.pool.records())
-        if not told and args.history not in seen:
+        if not printed and args.history not in seen:
             hosts = sorted(seen)
-            more = f" and {len(hosts) - MAX_NAMED} more" * (len(hosts) > MAX_NAMED)
-            named = f"; hosts: {', '.join(hosts[:MAX_NAMED]) or 'none'}{more}"
-            meant = did_you_mean(args.history, hosts)
-            raise CommandError(f"no host {args.history} in this recording{meant or named}")
+            more = f" and {len(hosts) - MAX_LISTED_HOSTS} more" * (len(hosts) > MAX_LISTED_HOSTS)
+            host_list = f"; hosts: {', '.join(hosts[:MAX_LISTED_HOSTS]) or 'none'}{more}"
+            hint = did_you_mean(args.history, hosts)
+            raise CommandError(f"no host {args.history} in this recording{hint or host_list}")
         return 0
     return _show(player, last, args)
 
 
-def _until(lines: Iterable[bytes], args: argparse.Namespace) -> "Iterator[RecordedInput]":
+def _read_until(lines: Iterable[bytes], args: argparse.Namespace) -> "Iterator[RecordedInput]":
     from smartgw_hosts.registry.event_log import read
 
     for entry in read(lines):
@@ -106,16 +106,16 @@ def _show(player: "Player", last: "RecordedInput", args: argparse.Namespace) -> 
         if args.host in (None, record.host_id)
     ]
     refused = {str(reason): count for reason, count in player.pool.counters.items() if count}
-    told = {"line": last.line, "time": rfc3339(last.wall), "refused": refused, "hosts": hosts}
-    lines = [f"after line {last.line}, {rfc3339(last.wall)}: {_cause(last)}"]
+    result = {"line": last.line, "time": rfc3339(last.wall), "refused": refused, "hosts": hosts}
+    lines = [f"after line {last.line}, {rfc3339(last.wall)}: {_describe_input(last)}"]
     if refused:
         counts = ", ".join(f"{reason} {count}" for reason, count in sorted(refused.items()))
         lines.append(f"refused   {counts}")
     lines += ["", *hosts_table([_with_detail(host) for host in hosts], len(hosts))]
-    print_result(args, told, lines)
+    print_result(args, result, lines)
     if args.host is not None and not hosts:
-        meant = did_you_mean(args.host, (record.host_id for record in player.pool.records()))
-        raise CommandError(f"host {args.host} is not known at that point in the recording{meant}")
+        hint = did_you_mean(args.host, (record.host_id for record in player.pool.records()))
+        raise CommandError(f"host {args.host} is not known at that point in the recording{hint}")
     return 0
 
 
@@ -124,7 +124,7 @@ def _with_detail(host: dict[str, Any]) -> dict[str, Any]:
     return {**host, "reason": host["reason"] + detail}
 
 
-def _tell(
+def _print_change(
     entry: "RecordedInput",
     before: "HostRecord | None",
     after: "HostRecord | None",
@@ -137,17 +137,17 @@ def _tell(
     if ignored is not None:
         step = f"ignored ({ignored.reason}: {ignored.detail})"
     else:
-        step = f"{_state(before)} -> {_state(after)}"
-    told = {
+        step = f"{_describe_state(before)} -> {_describe_state(after)}"
+    result = {
         "line": entry.line,
         "time": rfc3339(entry.wall),
-        "cause": _cause(entry),
+        "cause": _describe_input(entry),
         "before": None if before is None else str(before.state),
         "after": None if after is None else str(after.state),
         "reason": None if after is None else after.reason,
         "step": step,
     }
-    print_result(args, told, [f"{entry.line:>8}  {rfc3339(entry.wall)}  {step}  [{_cause(entry)}]"])
+    print_result(args, result, [f"{entry.line:>8}  {rfc3339(entry.wall)}  {step}  [{_describe_input(entry)}]"])
 
 
 def _changed(before: "HostRecord | None", after: "HostRecord | None") -> bool:
@@ -157,7 +157,7 @@ def _changed(before: "HostRecord | None", after: "HostRecord | None") -> bool:
     return replace(before, verified_at=None) != replace(after, verified_at=None)
 
 
-def _state(record: "HostRecord | None") -> str:
+def _describe_state(record: "HostRecord | None") -> str:
     if record is None:
         return "unknown"
     detail = f": {record.detail}" if record.detail else ""
@@ -165,39 +165,39 @@ def _state(record: "HostRecord | None") -> str:
     return f"{record.state} ({record.reason}{detail}) at {record.address}{moving}"
 
 
-def _cause(entry: "RecordedInput") -> str:
+def _describe_input(entry: "RecordedInput") -> str:
     """Describe an input in a few words."""
-    told = entry.input[2:]
+    values = entry.input[2:]
     match entry.kind:
         case "begin":
-            why = {"start": "the gateway started", "full": "a new file", "lost": "after a gap"}
-            return f"the recording begins, {why.get(told[-1], told[-1])}"
+            reasons = {"start": "the gateway started", "full": "a new file", "lost": "after a gap"}
+            return f"the recording begins, {reasons.get(values[-1], values[-1])}"
         case "message":
-            return f"message on {told[1]}"
+            return f"message on {values[1]}"
         case "verdict":
-            return f"verdict of challenge {told[0]}: {told[1]}{told[2] and ', ' + told[2]}"
+            return f"verdict of challenge {values[0]}: {values[1]}{values[2] and ', ' + values[2]}"
         case "suspect":
-            return f"the data plane could not reach {told[0]}"
+            return f"the data plane could not reach {values[0]}"
         case "enroll":
-            return f"{len(told[1])} enrollments loaded"
+            return f"{len(values[1])} enrollments loaded"
         case "restore":
-            return f"{len(told[1])} hosts restored from the snapshot"
+            return f"{len(values[1])} hosts restored from the snapshot"
         case "tick":
             return "time passed"
         case "bus_lost":
             return "NATS is unavailable"
         case "nats_degraded":
-            return "NATS is degraded" if told[0] else "NATS has recovered"
+            return "NATS is degraded" if values[0] else "NATS has recovered"
         case "bus_answered":
             return "NATS responded"
         case "stalled":
-            return f"the gateway stalled or lost messages for {told[0]:.1f} s"
+            return f"the gateway stalled or lost messages for {values[0]:.1f} s"
         case "refused":
-            return f"a message was refused: {told[0]}"
+            return f"a message was refused: {values[0]}"
     return entry.kind
 
 
-def _time(text: str) -> float:
+def _parse_time(text: str) -> float:
     # Require at least nine digits, so that a bare year is not parsed as Unix time.
     if re.fullmatch(r"[0-9]{9,12}(\.[0-9]*)?", text):
         return float(text)
@@ -210,7 +210,7 @@ def _time(text: str) -> float:
     return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
 
 
-def _line(text: str) -> int:
+def _parse_line_number(text: str) -> int:
     if not re.fullmatch(r"[1-9][0-9]{0,11}", text):
         raise argparse.ArgumentTypeError(
             f"{text!r} is not a valid line number; line numbers start at 1"
@@ -228,12 +228,12 @@ COMMAND = Command(
             help="recording written by a gateway (discovery.record_file)",
         ),
         argument(
-            "--at", metavar="TIME", type=_time, help="show the state at this time", one_of="moment"
+            "--at", metavar="TIME", type=_parse_time, help="show the state at this time", one_of="moment"
         ),
         argument(
             "--until",
             metavar="LINE",
-            type=_line,
+            type=_parse_line_number,
             help="show the state after this line of the recording",
             one_of="moment",
         ),

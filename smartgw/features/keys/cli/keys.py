@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     action,
     connect,
@@ -17,13 +17,13 @@ from smartgw.cli.client import (
 )
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import abbreviate, field_lines, listing, print_result
-from smartgw.cli.parser import Command, argument, between, key_id
+from smartgw.cli.parser import Command, argument, int_in_range, key_id
 
 EXAMPLES = f"""\
 API keys work for apps that accept them: `smartgw apps set chat --callers keys`. A key's secret is
 shown only once, when it is created. Changes reach every gateway within two seconds.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw api-keys create --app chat
   smartgw api-keys create --app 'team-*' --scope 'GET /v1/*' --expires 2027-01-31T12:00:00Z
@@ -32,7 +32,7 @@ examples:
   smartgw api-keys revoke k3v9x0q2m7ab
 """
 
-MEMBERS: Final = (
+WRITABLE_KEY_FIELDS: Final = (
     "apps",
     "scopes",
     "models",
@@ -48,8 +48,8 @@ _PATH: Final = "/api/v3/keys"
 
 def _list(args: argparse.Namespace) -> int:
     api = connect(args)
-    found = api.list_all(_PATH, "keys")
-    return print_list(args, found, _table(found["keys"])) or api.report_absent("api-keys")
+    page = api.list_all(_PATH, "keys")
+    return print_list(args, page, _table(page["keys"])) or api.report_unreachable("api-keys")
 
 
 def _show(args: argparse.Namespace) -> int:
@@ -59,16 +59,16 @@ def _show(args: argparse.Namespace) -> int:
 
 def _create(args: argparse.Namespace) -> int:
     api = connect(args)
-    key = api.post(_PATH, _named(args), name="")
-    return print_result(args, key, chain(_shown(key), _tenant_warnings(api, key)))
+    key = api.post(_PATH, _fields_from_args(args), name="")
+    return print_result(args, key, chain(_secret_lines(key), _tenant_warnings(api, key)))
 
 
 def _set(args: argparse.Namespace) -> int:
     def change(key: Mapping[str, Any]) -> dict[str, Any]:
-        named = _named(args)
-        if "budget" in named:
-            named["budget"] = (key["budget"] or {}) | named["budget"]
-        return {name: key[name] for name in MEMBERS} | named
+        updates = _fields_from_args(args)
+        if "budget" in updates:
+            updates["budget"] = (key["budget"] or {}) | updates["budget"]
+        return {name: key[name] for name in WRITABLE_KEY_FIELDS} | updates
 
     api = connect(args)
     key = api.result(api.update(f"{_PATH}/{args.key}", change, name=args.key), name=args.key)
@@ -79,7 +79,7 @@ def _rotate(args: argparse.Namespace) -> int:
     body = {} if args.overlap is None else {"overlap": args.overlap}
     key = connect(args).post(f"{_PATH}/{args.key}/rotate", body, name=args.key)
     until = f"The previous secret is valid until {key['rotating_until']}."
-    return print_result(args, key, [*_shown(key), until])
+    return print_result(args, key, [*_secret_lines(key), until])
 
 
 def _revoke(args: argparse.Namespace) -> int:
@@ -93,12 +93,12 @@ def _tenant_warnings(api: ApiClient, key: Mapping[str, Any]) -> Iterator[str]:
         if "*" in app_id:
             continue
         try:
-            answer = api.request("GET", f"/api/v3/apps/{segment(app_id)}")
+            response = api.request("GET", f"/api/v3/apps/{segment(app_id)}")
         except CommandError:
             return  # The key has been created, so the command has succeeded.
-        if answer.status != 200:
+        if response.status != 200:
             continue
-        tenant = answer.body["tenant"] or DEFAULT_TENANT
+        tenant = response.body["tenant"] or DEFAULT_TENANT
         if tenant != (key["tenant"] or DEFAULT_TENANT):
             yield (
                 f'Warning: this key will not work for "{app_id}", which belongs to tenant '
@@ -106,20 +106,20 @@ def _tenant_warnings(api: ApiClient, key: Mapping[str, Any]) -> Iterator[str]:
             )
 
 
-def _named(args: argparse.Namespace) -> dict[str, Any]:
+def _fields_from_args(args: argparse.Namespace) -> dict[str, Any]:
     """Return the key fields that the command-line options set."""
     lists = {"apps": args.apps, "scopes": args.scopes, "models": args.models, "groups": args.groups}
-    found: dict[str, Any] = {name: value for name, value in lists.items() if value is not None}
+    fields: dict[str, Any] = {name: value for name, value in lists.items() if value is not None}
     budget = {"caller": args.units, "day": args.day}
     if any(budget.values()):
-        found["budget"] = {name: units for name, units in budget.items() if units is not None}
+        fields["budget"] = {name: units for name, units in budget.items() if units is not None}
     for name in ("expires", "tenant"):
-        if (said := getattr(args, name)) is not None:
-            found[name] = said
-    return found
+        if (option_value := getattr(args, name)) is not None:
+            fields[name] = option_value
+    return fields
 
 
-def _shown(key: Mapping[str, Any]) -> Iterator[str]:
+def _secret_lines(key: Mapping[str, Any]) -> Iterator[str]:
     yield key["key"]
     yield ""
     tenant = key["tenant"] or DEFAULT_TENANT
@@ -140,8 +140,8 @@ def _table(keys: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for key in keys
     ]
-    nothing = "there is no API key; smartgw api-keys create --app APP"
-    return listing(("KEY", "APPS", "SCOPES", "ENDS"), rows, nothing)
+    empty_message = "there is no API key; smartgw api-keys create --app APP"
+    return listing(("KEY", "APPS", "SCOPES", "ENDS"), rows, empty_message)
 
 
 _KEY = argument(
@@ -152,25 +152,25 @@ _KEY = argument(
 )
 
 
-def _some(flag: str, name: str, metavar: str, text: str, **more: Any) -> Any:
+def _repeatable(flag: str, name: str, metavar: str, text: str, **options: Any) -> Any:
     text += " (repeatable)"
-    return argument(flag, metavar=metavar, action="append", dest=name, help=text, **more)
+    return argument(flag, metavar=metavar, action="append", dest=name, help=text, **options)
 
 
-def _opens(**apps: Any) -> tuple[Any, ...]:
+def _permission_options(**app_options: Any) -> tuple[Any, ...]:
     return (
-        _some("--app", "apps", "APP", "ID or pattern of an app that the key can call", **apps),
-        _some("--scope", "scopes", "SCOPE", "allowed methods and path, such as 'GET,POST /v1/*'"),
-        _some("--model", "models", "MODEL", "name or pattern of a model that the key can use"),
-        _some("--group", "groups", "GROUP", "group name, for the require_caller plugin"),
+        _repeatable("--app", "apps", "APP", "ID or pattern of an app that the key can call", **app_options),
+        _repeatable("--scope", "scopes", "SCOPE", "allowed methods and path, such as 'GET,POST /v1/*'"),
+        _repeatable("--model", "models", "MODEL", "name or pattern of a model that the key can use"),
+        _repeatable("--group", "groups", "GROUP", "group name, for the require_caller plugin"),
         argument(
             "--units",
             metavar="N",
-            type=between(1, 1_000_000_000),
+            type=int_in_range(1, 1_000_000_000),
             help="budget in units per minute",
         ),
         argument(
-            "--day", metavar="N", type=between(1, 1_000_000_000), help="budget in units per day"
+            "--day", metavar="N", type=int_in_range(1, 1_000_000_000), help="budget in units per day"
         ),
         argument("--expires", metavar="TIME", help="expiration time, such as 2027-01-31T12:00:00Z"),
         argument(
@@ -186,15 +186,15 @@ def _opens(**apps: Any) -> tuple[Any, ...]:
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     actions={
         "list": action("list API keys", run=_list),
         "show": action("show an API key's settings", _KEY, run=_show),
         "create": action(
-            "create an API key and print its secret", *_opens(required=True), run=_create
+            "create an API key and print its secret", *_permission_options(required=True), run=_create
         ),
         "set": action(
-            "update a key's access and budgets, keeping its secret", _KEY, *_opens(), run=_set
+            "update a key's access and budgets, keeping its secret", _KEY, *_permission_options(), run=_set
         ),
         "rotate": action(
             "replace a key's secret",
@@ -202,7 +202,7 @@ COMMAND = Command(
             argument(
                 "--overlap",
                 metavar="SECONDS",
-                type=between(0, 2_592_000),
+                type=int_in_range(0, 2_592_000),
                 help="how long the old secret remains valid (default: one day)",
             ),
             run=_rotate,

@@ -38,9 +38,9 @@ def run(args: argparse.Namespace) -> int:
     try:
         identity = keyfile.generate(args.path) if args.action == "init" else keyfile.load(args.path)
     except keyfile.KeyFileError as error:
-        raise CommandError(_of_an_issuer(str(error), args.path)) from None
+        raise CommandError(_issuer_error(str(error), args.path)) from None
     if args.action == "init":
-        return _made(args, identity.public_key, issuer, audience)
+        return _write_key_set(args, identity.public_key, issuer, audience)
     now = time.time()
     token = mint(
         identity,
@@ -55,11 +55,11 @@ def run(args: argparse.Namespace) -> int:
             args.tenant and frozenset(args.tenant), frozenset(map(Right, args.permission or Right))
         ),
     )
-    facts = {"role": args.role, "issuer": issuer, "subject": args.sub}
-    return print_result(args, {"token": token, **facts, "expires": int(now + args.ttl)}, token)
+    result = {"role": args.role, "issuer": issuer, "subject": args.sub}
+    return print_result(args, {"token": token, **result, "expires": int(now + args.ttl)}, token)
 
 
-def _made(args: argparse.Namespace, key: PublicKey, issuer: str, audience: str) -> int:
+def _write_key_set(args: argparse.Namespace, key: PublicKey, issuer: str, audience: str) -> int:
     """Write the issuer's JWKS file, and print the settings for a gateway."""
     from smartgw.proxy.auth.jwt import key_set
 
@@ -74,20 +74,20 @@ def _made(args: argparse.Namespace, key: PublicKey, issuer: str, audience: str) 
         "jwks_file": str(path.absolute()),
         "roles": ["service", "session"],
     }
-    facts = {"file": str(args.path), "key_set": str(path), "key_id": key.key_id, "issuer": values}
+    result = {"file": str(args.path), "key_set": str(path), "key_id": key.key_id, "issuer": values}
     lines = [
         f"file        {args.path}\nkey set     {path}\nkey id      {key.key_id}\n",
         "To make a gateway accept these tokens, add this to its configuration:\n\n[[auth.issuer]]",
         *(f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in values.items()),
     ]
-    return print_result(args, facts, "\n".join(lines))
+    return print_result(args, result, "\n".join(lines))
 
 
-def _of_an_issuer(text: str, path: Path) -> str:
+def _issuer_error(text: str, path: Path) -> str:
     """Rewrite a key file error, which assumes a host key, to refer to an issuer key."""
-    place = text.find(", and a key is never overwritten")
-    if place >= 0:
-        return f"{text[:place]}, and a key is never overwritten; choose another name"
+    index = text.find(", and a key is never overwritten")
+    if index >= 0:
+        return f"{text[:index]}, and a key is never overwritten; choose another name"
     return text.replace("`smartgw keypairs create`", f"`smartgw dev-tokens init {path}`").replace(
         " and enroll the new key", ""
     )

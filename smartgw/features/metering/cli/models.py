@@ -9,18 +9,18 @@ from contextlib import suppress
 from typing import Any
 
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     action,
     connect,
-    done,
+    response_body,
     segment,
 )
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, print_result
-from smartgw.cli.parser import Command, argument, checked
-from smartgw.features.apps.cli.apps import change
+from smartgw.cli.parser import Command, argument, argument_type
+from smartgw.features.apps.cli.apps import update_app
 from smartgw.features.apps.cli.options import CALLERS, METERING_OPTIONS, changed_fields
 from smartgw.routing.model_catalog import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
@@ -38,7 +38,7 @@ Append options to a deployment with commas: `priority` (lower numbers are tried 
 `weights.output` or `price.input`. A call falls back to the next host or deployment when a server
 is unreachable or responds with 429, 503 or 529.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw models
   smartgw models set acme llama-3 stable=llama --callers keys --budget day=1000000
@@ -62,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
     if args.action == "list":
         return _list(api, args)
 
-    def changed(app: Mapping[str, Any]) -> dict[str, Any]:
+    def build_changes(app: Mapping[str, Any]) -> dict[str, Any]:
         catalog = dict(app.get("catalog") or {"models": {}, "default": None})
         models = catalog["models"] = dict(catalog["models"])
         fallback_on = catalog["fallback_on"] = dict(catalog.get("fallback_on", {}))
@@ -86,10 +86,10 @@ def run(args: argparse.Namespace) -> int:
         if args.price is not None:
             llm = changes.get("llm", app.get("llm")) or {}
             prices = llm.get("prices", {}) | {args.model: dict(args.price)}
-            changes["llm"] = llm | {"prices": {name: one for name, one in prices.items() if one}}
+            changes["llm"] = llm | {"prices": {name: entry for name, entry in prices.items() if entry}}
         return changes
 
-    app = done(change(api, args.app, changed), (200, 201))
+    app = response_body(update_app(api, args.app, build_changes), (200, 201))
     found = app["catalog"]["models"].get(args.model)
     text = "is removed from" if found is None else "is a model of"
     names = ", ".join(app["served"]) or "no hostname"
@@ -101,7 +101,7 @@ def run(args: argparse.Namespace) -> int:
     return print_result(args, app["catalog"], lines)
 
 
-def _price(text: str) -> tuple[str, float]:
+def _parse_price(text: str) -> tuple[str, float]:
     kind, _, number = text.partition("=")
     with suppress(ValueError):
         if kind in ("input", "cached", "output") and math.isfinite(float(number)):
@@ -116,7 +116,7 @@ def _access_notes(
 ) -> Iterator[str]:
     """Yield notes on who can reach a model, either through its catalog or directly."""
     catalog_id = catalog["app_id"]
-    for app_id in sorted({one["app"] for one in deployments} - {catalog_id}):
+    for app_id in sorted({entry["app"] for entry in deployments} - {catalog_id}):
         try:
             answer = api.request("GET", f"/api/v3/apps/{segment(app_id)}")
         except CommandError:
@@ -142,13 +142,13 @@ def _table(catalogs: Mapping[str, Any]) -> Iterator[str]:
     rows = []
     for app_id, catalog in catalogs.items():
         for model, deployments in catalog["models"].items():
-            shown = [_format_deployment(one) for one in deployments]
+            formatted = [_format_deployment(entry) for entry in deployments]
             if statuses := catalog.get("fallback_on", {}).get(model):
-                shown.append(f"also falls back on {' and '.join(map(str, statuses))}")
+                formatted.append(f"also falls back on {' and '.join(map(str, statuses))}")
             default = " (default)" if model == catalog["default"] else ""
-            rows.append((app_id, model + default, ", ".join(shown) or "-"))
-    none = "no catalogs found; create one with: smartgw models set APP MODEL ID=APP"
-    return listing(("CATALOG", "MODEL", "DEPLOYMENTS"), rows, none)
+            rows.append((app_id, model + default, ", ".join(formatted) or "-"))
+    empty_message = "no catalogs found; create one with: smartgw models set APP MODEL ID=APP"
+    return listing(("CATALOG", "MODEL", "DEPLOYMENTS"), rows, empty_message)
 
 
 def _format_deployment(deployment: Mapping[str, Any]) -> str:
@@ -158,17 +158,17 @@ def _format_deployment(deployment: Mapping[str, Any]) -> str:
         if name == "prices" and list(value) == [ANY_MODEL]:
             options |= {f"price.{kind}": amount for kind, amount in value[ANY_MODEL].items()}
         elif isinstance(value, Mapping):
-            options |= {f"{name}.{key}": each for key, each in value.items()}
+            options |= {f"{name}.{key}": nested_value for key, nested_value in value.items()}
         else:
             options[name] = value
-    shown = "".join(f",{name}={value}" for name, value in options.items() if value is not None)
-    return f"{deployment['id']}={deployment['app']}:{deployment['weight']}{shown}"
+    formatted = "".join(f",{name}={value}" for name, value in options.items() if value is not None)
+    return f"{deployment['id']}={deployment['app']}:{deployment['weight']}{formatted}"
 
 
-def _deployment(text: str) -> dict[str, Any]:
+def _parse_deployment(text: str) -> dict[str, Any]:
     """Parse `ID=APP[:WEIGHT][,OPTION=VALUE...]`. The gateway validates the options."""
     target, *options = _OPTION.split(text)
-    deployment = _target(target)
+    deployment = _parse_target(target)
     for name, value in zip(options[::2], options[1::2], strict=True):
         parsed = value if name == "model" else _option_value(value)
         if name == "priority":
@@ -195,14 +195,14 @@ def _option_value(text: str) -> object:
         return text
 
 
-def _statuses(text: str) -> list[int]:
+def _parse_statuses(text: str) -> list[int]:
     words = [] if text == "none" else text.split(",")
     if not {*words} <= {str(status) for status in ERROR_STATUSES}:
         raise ValueError(f"{text!r} must be 500, 502, 500,502 or none")
     return sorted({int(word) for word in words})
 
 
-def _target(text: str) -> dict[str, Any]:
+def _parse_target(text: str) -> dict[str, Any]:
     deployment_id, equals, app = text.partition("=")
     if not equals:
         raise ValueError(f"{text!r} is not ID=APP or ID=APP:WEIGHT")
@@ -219,7 +219,7 @@ _MODEL = argument("model", metavar="MODEL", help="model name that clients use")
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     actions={
         "list": action("list the models in all catalogs"),
@@ -231,7 +231,7 @@ COMMAND = Command(
                 "deployments",
                 nargs="*",
                 metavar="ID=APP:WEIGHT",
-                type=checked(_deployment),
+                type=argument_type(_parse_deployment),
                 help=(
                     "deployment ID, the app that serves it, and its traffic weight (default: 1), "
                     "optionally followed by options such as ,priority=1 or ,model=NAME"
@@ -240,7 +240,7 @@ COMMAND = Command(
             argument(
                 "--fallback-on",
                 metavar="STATUSES",
-                type=checked(_statuses),
+                type=argument_type(_parse_statuses),
                 help=(
                     "also fall back on these statuses (500, 502 or 500,502) even though the call "
                     "may have run, or `none`"
@@ -256,7 +256,7 @@ COMMAND = Command(
                 "--price",
                 nargs="*",
                 metavar="KIND=AMOUNT",
-                type=checked(_price),
+                type=argument_type(_parse_price),
                 help="price per million input, cached and output tokens; omit the values to clear",
             ),
         ),

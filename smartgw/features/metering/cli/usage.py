@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, WHERE, connect
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, connect
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument, key_id
@@ -16,7 +16,7 @@ Budgets are measured in units, which are requests or model tokens. Totals cover 
 are based on the prices set with `smartgw models set --price`. A tenant's token shows only that
 tenant's usage.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw usage
   smartgw usage --by model,caller
@@ -112,7 +112,7 @@ COMMAND = Command(
             help="fields to group by (default: day,tenant,app,caller,model)",
         ),
         argument("--csv", action="store_true", help="print CSV instead of text"),
-        *GATEWAY,
+        *GATEWAY_OPTIONS,
     ),
     run=run,
 )

@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from smartgw.features.metering.data.layouts import PLAIN, TOP_LEVEL_ONLY, Layout, fold
-from smartgw.routing.access_policy import LlmTerms
+from smartgw.routing.access_policy import LlmPolicy
 
 MAX_DEPTH: Final = 512
 MAX_NAMES: Final = 100_000
@@ -23,7 +23,7 @@ MAX_SCALAR: Final = 1_000
 TEMPLATE_TOKENS: Final = 64
 FILE_TOKENS: Final = 1_600
 """Estimated tokens for one image, audio clip, video or document."""
-_LONG: Final = 256
+_MIN_BASE64_LENGTH: Final = 256
 """Minimum length at which a bare base64 string is treated as file data."""
 _FILES: Final = frozenset(
     (
@@ -47,7 +47,7 @@ _ITEMS_WITH_CONTENT: Final = frozenset((b"", b"message", b"reasoning", b"compact
 _LONGEST_NUMBER: Final = 24
 """Maximum length of a 64-bit number. Longer numbers are counted as text."""
 
-_BLANKS: Final = re.compile(rb"[ \t\n\r]++")
+_WHITESPACE: Final = re.compile(rb"[ \t\n\r]++")
 _WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
 _NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?:\.[0-9]++)?+(?:[eE][-+]?+[0-9]++)?+"
 _SCALAR: Final = re.compile(_NUMBER + rb"|true|false|null")
@@ -56,7 +56,7 @@ _CONTROLS: Final = bytes(range(0x20))
 _ESCAPED: Final = re.compile(rb'(?:[^"\\\x00-\x1f]++|\\(?:["\\/bfnrt]|u[0-9A-Fa-f]{4}))*+')
 _LONGEST_ESCAPE: Final = 6
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
-_OF_URLS: Final = b"!#$%&'()*,-.:;?@_~\r\n"
+_DATA_URL_CHARS: Final = b"!#$%&'()*,-.:;?@_~\r\n"
 """Characters allowed in a `data:` URL in addition to base64."""
 
 _QUOTE: Final = 0x22
@@ -75,7 +75,7 @@ _NAME_OR_END: Final = 2
 _NAME: Final = 3
 _AFTER_NAME: Final = 4
 _AFTER_VALUE: Final = 5
-_NOTHING: Final = 6
+_DONE: Final = 6
 
 
 class BadCall(ValueError):
@@ -86,7 +86,7 @@ class BadCall(ValueError):
         self.pointer = pointer
 
 
-class _Open:
+class _Container:
     """An object or array that is still being parsed.
 
     Attributes:
@@ -160,27 +160,27 @@ class BodyReader:
     """
 
     __slots__ = (
-        "_at",
-        "_begun",
-        "_coded",
+        "_offset",
+        "_prefix",
+        "_is_base64",
         "_expects",
         "_is_name",
         "_layout",
         "_length",
-        "_member",
+        "_field",
         "_names",
         "_open",
-        "_place",
-        "_quoted",
+        "_base_offset",
+        "_in_string",
         "_rest",
         "_start",
-        "_url",
+        "_is_data_url",
         "_values",
         "end",
         "entries",
         "files",
         "has_item_reference",
-        "members",
+        "spans",
         "numbers",
         "text",
     )
@@ -189,33 +189,33 @@ class BodyReader:
         self._layout = layout
         self._values = 0
         self.entries: dict[bytes, int] = {}
-        self.members: dict[bytes, tuple[int, int]] = {}
+        self.spans: dict[bytes, tuple[int, int]] = {}
         self.end = 0
         self.text = 0
         self.numbers = 0
         self.files = 0
         self.has_item_reference = False
         self._rest = b""
-        self._place = 0  # body offset of the current chunk
-        self._at = 0  # read position within the current chunk
+        self._base_offset = 0  # body offset of the current chunk
+        self._offset = 0  # read position within the current chunk
         self._expects = _VALUE
-        self._open: list[_Open] = []
+        self._open: list[_Container] = []
         self._names = 0
-        self._member = b""  # the current top-level field name
+        self._field = b""  # the current top-level field name
         self._start = 0  # offset of that field's value
-        self._quoted = False  # inside a string, which the next attributes describe
+        self._in_string = False  # inside a string, which the next attributes describe
         self._is_name = False
-        self._begun = b""
+        self._prefix = b""
         self._length = 0
-        self._coded = True
-        self._url = True
+        self._is_base64 = True
+        self._is_data_url = True
 
     @property
     def memory(self) -> int:
         """The current memory overhead of stored field names, in bytes."""
-        return _NAME_BYTES * max(self._names, len(self.members))
+        return _NAME_BYTES * max(self._names, len(self.spans))
 
-    def prompt(self, terms: LlmTerms) -> int:
+    def prompt(self, terms: LlmPolicy) -> int:
         """Return an upper bound on the prompt's tokens, based on its size."""
         tokens = -(-self.text * 1_000 // terms.bytes_per_token)
         # Tool schemas reach the model as JSON, where even an empty value takes a token.
@@ -225,45 +225,45 @@ class BodyReader:
         """Parse the next chunk of the body. Raises BadCall."""
         if self._rest:
             data = self._rest + data
-        whole = _whole_characters(data)
-        size = whole
-        tail = data[whole:]
-        if whole < len(data):
-            data = data[:whole]
+        complete_length = _complete_utf8_length(data)
+        size = complete_length
+        tail = data[complete_length:]
+        if complete_length < len(data):
+            data = data[:complete_length]
         if not data.isascii():
             try:
                 data.decode()
             except UnicodeDecodeError:
                 raise BadCall("the body is not valid UTF-8") from None
-        self._at = 0
-        while self._at < size:
-            before = self._at
-            if self._quoted:
-                self._take_string(data)
+        self._offset = 0
+        while self._offset < size:
+            before = self._offset
+            if self._in_string:
+                self._parse_string(data)
             else:
-                self._take(data)
-            if self._at == before:
+                self._parse_token(data)
+            if self._offset == before:
                 break  # a token or escape sequence continues in the next chunk
-        self._rest = data[self._at :] + tail
-        self._place += self._at
-        self._at = 0
+        self._rest = data[self._offset :] + tail
+        self._base_offset += self._offset
+        self._offset = 0
 
     def finish(self) -> None:
         """Check that the body is complete. Raises BadCall."""
-        if self._expects != _NOTHING or self._rest:
+        if self._expects != _DONE or self._rest:
             raise BadCall("the body is not a complete JSON object")
 
     # ---- tokens ----
 
-    def _take(self, data: bytes) -> None:
-        at = self._at
-        octet = data[at]
+    def _parse_token(self, data: bytes) -> None:
+        offset = self._offset
+        octet = data[offset]
         expects = self._expects
         if octet <= 0x20:
-            blanks = _BLANKS.match(data, at)
-            if blanks is None:
-                raise self._no_json()
-            self._at = blanks.end()
+            whitespace = _WHITESPACE.match(data, offset)
+            if whitespace is None:
+                raise self._syntax_error()
+            self._offset = whitespace.end()
             return
         if octet == _QUOTE:
             if expects in (_NAME, _NAME_OR_END):
@@ -271,10 +271,10 @@ class BodyReader:
             else:
                 self._is_name = False
                 self._begin_entry()
-            self._quoted = True
-            self._begun = b""
+            self._in_string = True
+            self._prefix = b""
             self._length = 0
-            self._coded = self._url = True
+            self._is_base64 = self._is_data_url = True
         elif octet == _COMMA and expects == _AFTER_VALUE:
             self._expects = _VALUE if self._open[-1].names is None else _NAME
         elif octet == _COLON and expects == _AFTER_NAME:
@@ -287,14 +287,14 @@ class BodyReader:
             if not is_object and not self._open:
                 raise BadCall("the body must be a JSON object")
             layout = self._open[-1].child if self._open else self._layout
-            self._open.append(_Open(set() if is_object else None, layout))
+            self._open.append(_Container(set() if is_object else None, layout))
             self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
         elif octet in (_CLOSE_OBJECT, _CLOSE_LIST):
             self._close(octet == _CLOSE_OBJECT)
         else:
-            self._take_scalar(data)
+            self._parse_scalar(data)
             return
-        self._at = at + 1
+        self._offset = offset + 1
         if octet in (_CLOSE_OBJECT, _CLOSE_LIST):
             self._end_value()
 
@@ -302,7 +302,7 @@ class BodyReader:
         """Begin a string, a list or an object. In a list of prompts, each is a separate prompt."""
         self._begin_value()
         if len(self._open) == 2 and self._open[1].names is None:
-            self.entries[self._member] = self.entries.get(self._member, 0) + 1
+            self.entries[self._field] = self.entries.get(self._field, 0) + 1
         elif len(self._open) == 3 and self._open[2].layout.is_item:
             item = self._open[2]
             if item.name == b"id":
@@ -313,25 +313,25 @@ class BodyReader:
     def _begin_value(self) -> None:
         self._values += 1
         if self._expects != _VALUE and self._expects != _ITEM_OR_END:
-            raise self._no_json()
+            raise self._syntax_error()
         if len(self._open) == 1:
-            self._start = self._place + self._at
+            self._start = self._base_offset + self._offset
 
     def _end_value(self) -> None:
         """Handle the end of a value, just before the current position."""
-        left = len(self._open)
-        self._expects = _AFTER_VALUE if left else _NOTHING
-        if left == 1:
-            self.members[self._member] = self._start, self._place + self._at
+        depth = len(self._open)
+        self._expects = _AFTER_VALUE if depth else _DONE
+        if depth == 1:
+            self.spans[self._field] = self._start, self._base_offset + self._offset
 
     def _close(self, is_object: bool) -> None:
         """End the innermost object or list."""
         empty = _NAME_OR_END if is_object else _ITEM_OR_END
         if not self._open or self._expects not in (_AFTER_VALUE, empty):
-            raise self._no_json()
+            raise self._syntax_error()
         closed = self._open.pop()
         if (closed.names is not None) != is_object:
-            raise self._no_json()
+            raise self._syntax_error()
         if closed.names is not None:
             self._names -= len(closed.names)
         if closed.is_file:
@@ -341,51 +341,51 @@ class BodyReader:
         size = closed.file_bytes()
         if not self._open:
             self.text -= size
-            self.end = self._place + self._at
+            self.end = self._base_offset + self._offset
         elif size:
             self._open[-1].add_data(size)
 
-    def _take_scalar(self, data: bytes) -> None:
-        at = self._at
+    def _parse_scalar(self, data: bytes) -> None:
+        offset = self._offset
         in_list = len(self._open) > 0 and self._open[-1].names is None
-        if in_list and (some := _NUMBERS.match(data, at)) is not None:
+        if in_list and (number_run := _NUMBERS.match(data, offset)) is not None:
             # Fast path, because a prompt may contain thousands of token IDs.
             if self._expects == _AFTER_VALUE:
-                raise self._no_json()
-            self._at = some.end()
-            self.numbers += data.count(b",", at, self._at)
+                raise self._syntax_error()
+            self._offset = number_run.end()
+            self.numbers += data.count(b",", offset, self._offset)
             self._expects = _VALUE
             return
-        word = _WORD.match(data, at)
+        word = _WORD.match(data, offset)
         if word is None:
-            raise self._no_json()
+            raise self._syntax_error()
         end = word.end()
-        if end - at > MAX_SCALAR:
+        if end - offset > MAX_SCALAR:
             raise BadCall(f"the body has a number with more than {MAX_SCALAR:,} digits")
         if end == len(data):
             return
-        if not self._open or _SCALAR.fullmatch(data, at, end) is None:
-            raise self._no_json()
+        if not self._open or _SCALAR.fullmatch(data, offset, end) is None:
+            raise self._syntax_error()
         self._begin_value()
-        if in_list and data[at] < 0x41:
+        if in_list and data[offset] < 0x41:
             self.numbers += 1
-        if end - at > _LONGEST_NUMBER:
-            self.text += end - at
-        self._at = end
+        if end - offset > _LONGEST_NUMBER:
+            self.text += end - offset
+        self._offset = end
         self._end_value()
 
     # ---- strings ----
 
-    def _take_string(self, data: bytes) -> None:
-        at = self._at
-        end = data.find(b'"', at)
+    def _parse_string(self, data: bytes) -> None:
+        offset = self._offset
+        end = data.find(b'"', offset)
         closed = end >= 0
         if not closed:
             end = len(data)
-        text = data[at:end]
+        text = data[offset:end]
         if b"\\" in text:
             # The quote that was found may be escaped.
-            match = _ESCAPED.match(data, at)
+            match = _ESCAPED.match(data, offset)
             assert match is not None
             end = match.end()
             closed = False
@@ -393,31 +393,31 @@ class BodyReader:
                 octet = data[end]
                 closed = octet == _QUOTE
                 if octet < 0x20 or (octet == _BACKSLASH and len(data) - end >= _LONGEST_ESCAPE):
-                    raise self._no_json()
-            text, held = _unescaped(data[at:end], closed=closed)
-            end -= held
+                    raise self._syntax_error()
+            text, deferred = _unescape(data[offset:end], closed=closed)
+            end -= deferred
         elif _has_control(text):
-            raise self._no_json()
+            raise self._syntax_error()
         self._add_text(text)
-        self._at = end
+        self._offset = end
         if closed:
-            self._at = end + 1
+            self._offset = end + 1
             self._end_string()
 
     def _add_text(self, text: bytes) -> None:
         self._length += len(text)
-        if len(self._begun) <= MAX_TEXT:
-            self._begun += text[: MAX_TEXT + 1]
-        if self._url and not self._is_name:
-            odd = text.translate(None, _BASE64)
-            if odd:
-                self._coded = False
-                self._url = not odd.translate(None, _OF_URLS)
+        if len(self._prefix) <= MAX_TEXT:
+            self._prefix += text[: MAX_TEXT + 1]
+        if self._is_data_url and not self._is_name:
+            non_base64 = text.translate(None, _BASE64)
+            if non_base64:
+                self._is_base64 = False
+                self._is_data_url = not non_base64.translate(None, _DATA_URL_CHARS)
 
     def _end_string(self) -> None:
         """Handle the end of a string, whose closing quote is just before the current position."""
-        self._quoted = False
-        text, inner = self._begun, self._open[-1] if self._open else None
+        self._in_string = False
+        text, inner = self._prefix, self._open[-1] if self._open else None
         if inner is None:
             raise BadCall("the body must be a JSON object")
         if self._is_name:
@@ -435,7 +435,7 @@ class BodyReader:
             self.text += self._length
             self._enter_field(inner, text)
             if len(self._open) == 1:
-                self._member = text
+                self._field = text
             self._expects = _AFTER_NAME
             return
         self.text += self._length
@@ -446,7 +446,7 @@ class BodyReader:
             inner.is_file = inner.is_file or text in _FILES
         self._end_value()
 
-    def _enter_field(self, inner: _Open, name: bytes) -> None:
+    def _enter_field(self, inner: _Container, name: bytes) -> None:
         """Begin a field. Raises BadCall if a host might mistake it for a field that the gateway
         reads.
         """
@@ -459,9 +459,9 @@ class BodyReader:
                 raise BadCall(detail, _pointer(known, len(self._open)))
         if child is TOP_LEVEL_ONLY:
             detail = (
-                f"`{name.decode()}` must be a top-level field, not in `{self._member.decode()}`"
+                f"`{name.decode()}` must be a top-level field, not in `{self._field.decode()}`"
             )
-            raise BadCall(detail, _pointer(self._member, 1))
+            raise BadCall(detail, _pointer(self._field, 1))
         inner.name = name
         inner.child = child or PLAIN
         if child is not None and name in _FILES and layout.carriers is not None:
@@ -471,11 +471,11 @@ class BodyReader:
         """Return whether the string that has just ended encodes a file other than plain text."""
         scheme = start[:10].lower()
         if scheme.startswith(b"data:"):
-            return self._url and scheme != b"data:text/"
-        return self._coded and self._length >= _LONG
+            return self._is_data_url and scheme != b"data:text/"
+        return self._is_base64 and self._length >= _MIN_BASE64_LENGTH
 
-    def _no_json(self) -> BadCall:
-        return BadCall(f"the body is not valid JSON at byte {self._place + self._at}")
+    def _syntax_error(self) -> BadCall:
+        return BadCall(f"the body is not valid JSON at byte {self._base_offset + self._offset}")
 
 
 def _pointer(name: bytes, depth: int) -> str:
@@ -485,7 +485,7 @@ def _pointer(name: bytes, depth: int) -> str:
     return "/" + name.decode().replace("~", "~0").replace("/", "~1")
 
 
-def _whole_characters(data: bytes) -> int:
+def _complete_utf8_length(data: bytes) -> int:
     """Return the length of `data`, excluding an incomplete UTF-8 character at the end."""
     size = len(data)
     for back in range(1, min(4, size + 1)):
@@ -502,18 +502,18 @@ def _has_control(text: bytes) -> bool:
     return len(text.translate(None, _CONTROLS)) < len(text)
 
 
-def _unescaped(text: bytes, *, closed: bool) -> tuple[bytes, int]:
+def _unescape(text: bytes, *, closed: bool) -> tuple[bytes, int]:
     """Unescape part of a string. Return the text and the number of trailing bytes to defer.
 
     The first half of a surrogate pair is deferred until the second half arrives.
     """
-    held = 0
+    deferred = 0
     if b"\\" not in text:
-        return text, held
+        return text, deferred
     plain: str = json.loads(f'"{text.decode()}"')
     if not closed and plain and 0xD800 <= ord(plain[len(plain) - 1]) < 0xDC00:
-        plain, held = plain[: len(plain) - 1], 6
+        plain, deferred = plain[: len(plain) - 1], 6
     try:
-        return plain.encode(), held
+        return plain.encode(), deferred
     except UnicodeEncodeError:
         raise BadCall("the body has an unpaired UTF-16 surrogate") from None

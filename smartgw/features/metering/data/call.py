@@ -10,8 +10,8 @@ from smartgw.features.metering.data.model_list import ModelListFilter
 from smartgw.features.metering.data.operations import CallFormat
 from smartgw.features.metering.data.plan import CallPlan
 from smartgw.features.metering.data.response_ids import StoredCall
-from smartgw.features.metering.data.usage import Settled, UsageReader, settle
-from smartgw.routing.access_policy import AppTerms, LlmTerms, TokenWeights, UnitBudgets
+from smartgw.features.metering.data.usage import Settlement, UsageReader, settle
+from smartgw.routing.access_policy import AccessPolicy, LlmPolicy, TokenWeights, UnitBudgets
 from smartgw.routing.consumer import Consumer
 from smartgw.transport.exchange import Call, CallCost, Exchange
 
@@ -49,7 +49,7 @@ class MeteredCall(Call):
     """
 
     __slots__ = (
-        "asked",
+        "charge_started",
         "body",
         "budget",
         "cache_salt",
@@ -65,17 +65,17 @@ class MeteredCall(Call):
         "refits",
         "refusal",
         "renamed",
-        "room",
+        "buffered_bytes",
         "settled",
         "stored",
-        "taken",
+        "charged_at",
         "terms",
         "usage",
-        "whole",
+        "complete",
     )
 
     def __init__(
-        self, terms: AppTerms, operation: CallFormat | int, consumer: Consumer | None
+        self, terms: AccessPolicy, operation: CallFormat | int, consumer: Consumer | None
     ) -> None:
         super().__init__(
             is_model=terms.llm is not None,
@@ -83,13 +83,13 @@ class MeteredCall(Call):
             units=operation if isinstance(operation, int) else 0,
         )
         self.terms = terms
-        self.llm: LlmTerms | None = terms.llm
+        self.llm: LlmPolicy | None = terms.llm
         self.fallback = None if terms.llm is None else Fallback()
         self.format = None if isinstance(operation, int) else operation
-        self.budget = _budget(terms, consumer)
-        self.asked = self.whole = False
+        self.budget = _effective_budget(terms, consumer)
+        self.charge_started = self.complete = False
         self.body: HeldBody | None = None
-        self.room = 0
+        self.buffered_bytes = 0
         self.plan: CallPlan | None = None
         self.renamed: str | None = None
         self.refits = 0
@@ -97,12 +97,12 @@ class MeteredCall(Call):
         self.cap_key: CapKey | None = None
         self.refusal: HeldRefusal | None = None
         self.charged: CallerBudgets | None = None
-        self.taken = 0
+        self.charged_at = 0
         self.stored: StoredCall | None = None
         self.usage: UsageReader | None = None
         self.model_list: ModelListFilter | None = None
         self.cache_salt = ""
-        self.settled: Settled | None = None
+        self.settled: Settlement | None = None
         self.model = ""
 
     @property
@@ -113,20 +113,20 @@ class MeteredCall(Call):
         fallbacks = 0 if self.fallback is None else self.fallback.count
         if self.settled is None:
             return caller, None, None, None, None, None, fallbacks
-        reserved = self.units if self.asked else None
+        reserved = self.units if self.charge_started else None
         units, tokens = self.settled.units, self.settled.tokens
         if tokens is None:
             return caller, reserved, units, None, None, None, fallbacks
         return caller, reserved, units, tokens.input, tokens.cached, tokens.output, fallbacks
 
     @property
-    def most(self) -> int | None:
+    def max_units(self) -> int | None:
         """The maximum units that this call may reserve, or None if unlimited."""
         return self.units if self.refits else self.budget.smallest
 
-    def passing(self, payload: bytes) -> bytes:
+    def feed_response(self, payload: bytes) -> bytes:
         """Process a chunk of the response, and return the bytes to forward to the client."""
-        if self.whole:
+        if self.complete:
             return payload
         if self.model_list is not None:
             self.model_list.feed(payload)
@@ -137,9 +137,9 @@ class MeteredCall(Call):
             payload = self.stored.rewriter.feed(payload)
         return payload
 
-    def ended(self) -> bytes:
+    def finish_response(self) -> bytes:
         """Handle the end of the response, and return the remaining bytes to forward."""
-        self.whole = True
+        self.complete = True
         if self.model_list is not None:
             return self.model_list.finish()
         rest = b"" if self.usage is None else self.usage.finish()
@@ -153,7 +153,7 @@ class MeteredCall(Call):
         `status` is the response status, or 0 if there was no response.
         """
         if not self.attempts or self.paid:
-            self.settled = Settled(0) if self.asked else None
+            self.settled = Settlement(0) if self.charge_started else None
             return -self.units
         llm = self.llm
         weights = _NO_WEIGHTS if llm is None else llm.weights
@@ -163,7 +163,7 @@ class MeteredCall(Call):
             weights,
             self.units,
             status,
-            whole=self.whole,
+            complete=self.complete,
             prompt=0 if plan is None else plan.prompt,
             answers=1 if plan is None else plan.answers,
         )
@@ -175,9 +175,9 @@ def call_of(exchange: Exchange) -> MeteredCall:
     return cast("MeteredCall", exchange.call)
 
 
-def _budget(terms: AppTerms, consumer: Consumer | None) -> UnitBudgets:
+def _effective_budget(terms: AccessPolicy, consumer: Consumer | None) -> UnitBudgets:
     budget = terms.budget or _NO_BUDGETS
     if consumer is None or consumer.budget is None:
         return budget
-    own = consumer.budget
-    return UnitBudgets(budget.app, own.caller or budget.caller, own.day or budget.day)
+    overrides = consumer.budget
+    return UnitBudgets(budget.app, overrides.caller or budget.caller, overrides.day or budget.day)

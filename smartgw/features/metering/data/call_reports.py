@@ -46,7 +46,7 @@ class ClientModelNames:
             self._count += 1
         return name in names
 
-    def knows(self, app_id: str, caller: str, name: str) -> bool:
+    def is_admitted(self, app_id: str, caller: str, name: str) -> bool:
         """Return whether a name has been admitted."""
         return name in self._names.get((app_id, caller), ())
 
@@ -86,7 +86,7 @@ def report_call(
         caller = "" if exchange.consumer is None else exchange.consumer.text
         app_id = exchange.vhost.app_id
         admitted = accepted and names.admit(app_id, caller, name, wall)
-        if not (admitted or names.knows(app_id, caller, name)):
+        if not (admitted or names.is_admitted(app_id, caller, name)):
             report.model = OTHER
     if call.format is None:
         return report
@@ -130,7 +130,7 @@ def _counts_here(exchange: Exchange, call: MeteredCall) -> bool:
     rejected_after_forward = exchange.forward is not None and _is_rejected(exchange)
     if 200 <= status < 500 and not declined and not rejected_after_forward:
         return exchange.forward is None
-    return exchange.mark is None
+    return exchange.forward_token is None
 
 
 def _is_rejected(exchange: Exchange) -> bool:
@@ -143,8 +143,8 @@ def _estimate(call: MeteredCall) -> TokenCounts:
     known = None if usage is None else usage.known
     if known is None:
         known = TokenCounts(input=0 if call.plan is None else call.plan.prompt, cached=0, output=0)
-    passed = 0 if usage is None or usage.output is None else usage.output.tokens
-    return TokenCounts(input=known.input, cached=known.cached, output=max(known.output, passed))
+    output_tokens = 0 if usage is None or usage.output is None else usage.output.tokens
+    return TokenCounts(input=known.input, cached=known.cached, output=max(known.output, output_tokens))
 
 
 def _error(exchange: Exchange, call: MeteredCall) -> str:
@@ -154,5 +154,5 @@ def _error(exchange: Exchange, call: MeteredCall) -> str:
     if exchange.status >= 300:
         return f"{exchange.status // 100}xx"
     # Clients may close the connection as soon as they have read the last event.
-    complete = call.whole or (call.usage is not None and call.usage.ended)
+    complete = call.complete or (call.usage is not None and call.usage.ended)
     return "" if complete else "client_disconnected"

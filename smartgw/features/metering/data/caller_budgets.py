@@ -42,14 +42,14 @@ class CallerBudgets:
         self.limits = limits
         budgets: list[Budget] = []
         self.policies: list[LimitPolicy] = []
-        for name, who, limit, prefix in (
+        for name, subject, limit, prefix in (
             ("caller-units", caller, limits.caller, b"X-RateLimit-Identity"),
             ("app-units", model, limits.app, b""),
             (CALLER_DAY, caller, limits.day, b"X-RateLimit-Identity-Quota"),
         ):
             if limit is not None:
                 refills = name != CALLER_DAY
-                key = name, app_id, who
+                key = name, app_id, subject
                 budgets.append(
                     Budget(key, limit, window=None, units=1, refills=refills, tenant=tenant)
                 )
@@ -72,7 +72,7 @@ class CallerBudgets:
         return min(left) if left else None
 
     def shortfall(self, results: Sequence[int]) -> str:
-        """Describe the budget with the least left, for an error. See `LimitFields.results`."""
+        """Describe the budget with the least left, for an error. See `LimitHeaders.results`."""
         index = tightest(self.policies, results)
         policy = self.policies[index]
         left = max(0, policy.limit - results[2 * index])
@@ -82,4 +82,4 @@ class CallerBudgets:
         """Return the budgets with a charge of `units`."""
         if units == 1:
             return self.budgets
-        return tuple([budget.costing(units) for budget in self.budgets])
+        return tuple([budget.with_units(units) for budget in self.budgets])

@@ -90,7 +90,7 @@ def with_newer_field(plan: CallPlan) -> CallPlan:
     return replace(plan, changes=changes, cap_field="max_completion_tokens")
 
 
-def corrected(plan: CallPlan, error: bytes, corrections: int) -> CallPlan | None:
+def corrected_plan(plan: CallPlan, error: bytes, corrections: int) -> CallPlan | None:
     """Return the plan for sending a refused call again, or None if the cap was not the cause.
 
     The messages are those of vLLM, SGLang, TGI, OpenAI and Groq.

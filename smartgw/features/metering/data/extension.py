@@ -4,8 +4,8 @@ from dataclasses import asdict
 from functools import partial
 from typing import Final
 
-from smartgw.base.errors import Reason, counted
-from smartgw.base.identity import own_identity
+from smartgw.base.errors import Reason, pluralize
+from smartgw.base.identity import load_gateway_identity
 from smartgw.base.settings.core import Settings
 from smartgw.base.vault import key_files
 from smartgw.features.metering.data.call import MeteredCall
@@ -53,7 +53,7 @@ class Metering(Extension):
 
     def _explain(self, recorder: Recorder, exchange: Exchange) -> bool:
         """Record the price, and for a catalog the deployments of its default or first model."""
-        call = self._calls.foresee(exchange)
+        call = self._calls.classify(exchange)
         if isinstance(call, Reason):
             recorder.refuse("price", call, exchange.detail)
             return False
@@ -61,7 +61,7 @@ class Metering(Extension):
             return True
         units = None if call.format is not None else call.units
         recorder.result["cost"] = {"units": units, "budgets": None}
-        price = "what it uses, by tokens" if units is None else counted(units, "unit")
+        price = "what it uses, by tokens" if units is None else pluralize(units, "unit")
         recorder.step("price", f"it costs {price}")
         recorder.deferred.append(partial(self._explain_budgets, recorder, exchange, call))
         catalog = call.terms.catalog
@@ -72,7 +72,7 @@ class Metering(Extension):
         if reason is not None:
             recorder.refuse("model", reason)
         elif (first := exchange.deployed) is not None:
-            order = dict.fromkeys(one.deployment_id for one in (first, *first.others))
+            order = dict.fromkeys(entry.deployment_id for entry in (first, *first.others))
             recorder.step("model", f"{model}, for example: {', then '.join(order)}")
         return reason is None
 
@@ -85,7 +85,7 @@ class Metering(Extension):
             recorder.step("budget", "charged by the cluster that serves the request")
             return
         budgets = self._calls.budgets(exchange, call).charge(0)
-        charged = await self._meter.charge(budgets, of_app=True) if budgets else Charged(())
+        charged = await self._meter.charge(budgets, for_app=True) if budgets else Charged(())
         reason: Reason | None = Reason.REDIS_UNAVAILABLE
         if isinstance(charged, Charged):
             reason, units = None, result["cost"]["units"] or 1
@@ -112,6 +112,6 @@ def load_response_keys(settings: Settings, random_key: bytes) -> ResponseKeys:
         keyfile.KeyFileError: a key file cannot be read.
     """
     identities = [keyfile.load(path) for path in key_files(settings)]
-    if not identities and (own := own_identity(settings)) is not None:
-        identities = [own]
-    return ResponseKeys([one.secret(_PURPOSE) for one in identities] or [random_key])
+    if not identities and (identity := load_gateway_identity(settings)) is not None:
+        identities = [identity]
+    return ResponseKeys([entry.secret(_PURPOSE) for entry in identities] or [random_key])

@@ -110,7 +110,7 @@ class Fallback:
     __slots__ = (
         "count",
         "failure",
-        "left",
+        "abandoned",
         "peer_declined",
         "reading",
         "reset",
@@ -123,7 +123,7 @@ class Fallback:
     def __init__(self) -> None:
         self.statuses = DECLINED
         self.count = 0
-        self.left: list[DeployedCall] = []
+        self.abandoned: list[DeployedCall] = []
         self.revisits = False
         self.failure: Reason | None = None
         self.saved: SavedResponse | None = None
@@ -132,7 +132,7 @@ class Fallback:
         self.reset_locally = False
         self.peer_declined = False
 
-    def follows(self, reason: Reason) -> bool:
+    def applies_to(self, reason: Reason) -> bool:
         """Return whether another server is tried after one received the call and gave no response.
 
         A server that shuts down closes its connections, so a reset counts as unreachable. A
@@ -180,8 +180,8 @@ class Cooldowns:
         """Return the servers that are cooling down, for all callers or for the key's caller."""
         if not self._until:
             return _NONE
-        own = self._active(key, now)
-        return own | self._active(key._replace(caller=""), now) if key.caller else own
+        servers = self._active(key, now)
+        return servers | self._active(key._replace(caller=""), now) if key.caller else servers
 
     def _active(self, key: CooldownKey, now: float) -> frozenset[str]:
         servers = self._until.get(key)

@@ -13,8 +13,8 @@ from urllib.parse import unquote_to_bytes
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.client_ip import identity_key
 from smartgw.base.clock import SECOND
-from smartgw.base.errors import Reason, counted, quoted_names
-from smartgw.base.fair_share import holder_of
+from smartgw.base.errors import Reason, pluralize, quoted_names
+from smartgw.base.fair_share import connection_key
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.settings.core import Settings
 from smartgw.features.metering.data.body_reader import BadCall
@@ -28,12 +28,12 @@ from smartgw.features.metering.data.cap_refusal import (
     CapKey,
     CapLimits,
     HeldRefusal,
-    corrected,
+    corrected_plan,
     fit_limits,
     reported_limits,
 )
 from smartgw.features.metering.data.fallback import DECLINED, is_repeatable
-from smartgw.features.metering.data.held_body import STEP, HeldBody
+from smartgw.features.metering.data.held_body import PARSE_STEP_BYTES, HeldBody
 from smartgw.features.metering.data.layouts import PLAIN, RESPONSES
 from smartgw.features.metering.data.model_list import (
     ModelListFilter,
@@ -66,27 +66,27 @@ from smartgw.features.metering.data.stored_responses import (
 from smartgw.features.metering.data.usage import UsageReader
 from smartgw.proxy.forwarded_charges import PAID
 from smartgw.proxy.hooks import CallHandler
-from smartgw.proxy.limits.shared_counters import BROKEN
-from smartgw.proxy.plugins.body import too_large
+from smartgw.proxy.limits.shared_counters import CHECK_FAILED
+from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.upstreams import target_of
-from smartgw.routing.access_policy import MAX_TEXT, OPEN, AppProtocol, LlmTerms, TokenWeights
+from smartgw.routing.access_policy import MAX_TEXT, OPEN_ACCESS, AppProtocol, LlmPolicy, TokenWeights
 from smartgw.routing.clusters.retries import Failure
-from smartgw.routing.consumer import may_ask
+from smartgw.routing.consumer import may_use_model
 from smartgw.routing.model_catalog import Catalog
-from smartgw.transport.body_memory import BodyRoom
+from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import Exchange, FilterAction, Sent
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
-_MOST_KNOWN: Final = 16_384
+_MAX_CACHED_CALLERS: Final = 16_384
 """Maximum number of callers whose budget objects are cached."""
 _HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _CONTINUE: Final = 100
 _REDIRECT: Final = 300
 _EVENTS: Final = b"text/event-stream"
 _BODY_HEADERS: Final = frozenset((b"content-type", b"content-encoding"))
-_MAX_FIELDS: Final = 1_000
+_MAX_QUERY_PARAMETERS: Final = 1_000
 """Maximum number of query parameters. A longer query is assumed to name a model."""
 _MAX_REFITS: Final = 3
 """Maximum charge retries for one call while concurrent calls keep using up the budget."""
@@ -108,65 +108,65 @@ class CallMeter(CallHandler):
         self._catalogs = catalogs
         self._responses = responses
         self._models = models
-        self._room = BodyRoom(settings.limits.buffered_body_bytes)
-        self._known: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
+        self._body_memory = BodyMemory(settings.limits.buffered_body_bytes)
+        self._budget_cache: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
         self._model_names = ClientModelNames()
         self._cap_limits = CapLimits()
 
     def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
-        self._room.limit = settings.limits.buffered_body_bytes
+        self._body_memory.limit = settings.limits.buffered_body_bytes
 
     # ---- request ----
 
     def begin(self, exchange: Exchange) -> Reason | FilterAction | None:
         """The `price` filter: attach a call if the app or its caller may have budgets (14.10)."""
         assert exchange.vhost is not None
-        terms = exchange.vhost.policy.terms
+        terms = exchange.vhost.policy.access
         if terms is None and exchange.consumer is None:
             return None
         if terms is not None and terms.catalog is not None:
             answer = self._catalogs.answer(exchange, terms.catalog)
             if answer is not None:
                 return answer
-        call, request = self.foresee(exchange), exchange.request
+        call, request = self.classify(exchange), exchange.request
         if not isinstance(call, MeteredCall):
             return call
         exchange.call, terms = call, call.terms
         call.paid = forwarded_operation(exchange.routed) == PAID
         if terms.max_body is not None and max(request.length, exchange.received) > terms.max_body:
-            exchange.detail = too_large(terms.max_body)
+            exchange.detail = body_limit_detail(terms.max_body)
             return Reason.BODY_TOO_LARGE
         if terms.llm is None:
             return None
-        if exchange.mark is None:
+        if exchange.forward_token is None:
             remove_caller_account(exchange)
             if (reason := _restrict_model_list(exchange, call)) is not None:
                 return reason
-        if _names_model(request.target) or _names_model(_rewritten(exchange) or b""):
-            return _bad(exchange, BadCall("`model` must be in the body, not in the query"))
+        if _query_has_model(request.target) or _query_has_model(_rewritten_target(exchange) or b""):
+            return _invalid_body(exchange, BadCall("`model` must be in the body, not in the query"))
         stored = stored_call_of(call, request.method, request.target)
-        if stored is None and (target := _rewritten(exchange)) is not None:
+        if stored is None and (target := _rewritten_target(exchange)) is not None:
             stored = stored_call_of(call, request.method, target)
         call.stored = stored
         if stored is not None and stored.in_path:
             reason = self._responses.resolve(exchange, stored, None)
             if reason is not None or terms.catalog is None:
                 return reason
-        needs_body = stored is not None or terms.catalog is not None or _hides_model(exchange)
-        if call.format is None and not needs_body and not _renames(request, terms.llm):
+        needs_body = stored is not None or terms.catalog is not None or _needs_model_check(exchange)
+        if call.format is None and not needs_body and not _needs_model_rename(request, terms.llm):
             _allow_fallback(exchange, call, "")
             return None
-        coded = [line for line in request.lines if _name(line) == b"content-encoding"]
-        if any(line.partition(b":")[2].strip().lower() != b"identity" for line in coded):
+        encodings = [line for line in request.lines if _header_name(line) == b"content-encoding"]
+        if any(line.partition(b":")[2].strip().lower() != b"identity" for line in encodings):
             exchange.detail = "send the body without Content-Encoding"
             return Reason.COMPRESSED_BODY
-        return self._hold(exchange, call)
+        return self._start_buffering(exchange, call)
 
-    def foresee(self, exchange: Exchange) -> MeteredCall | Reason | None:
+    def classify(self, exchange: Exchange) -> MeteredCall | Reason | None:
         """Classify a request without reading its body. Return None if it is not metered."""
         assert exchange.vhost is not None
-        terms, consumer = exchange.vhost.policy.terms or OPEN, exchange.consumer
+        terms, consumer = exchange.vhost.policy.access or OPEN_ACCESS, exchange.consumer
         request = exchange.request
         if terms.is_free and (consumer is None or consumer.budget is None):
             return None
@@ -179,16 +179,16 @@ class CallMeter(CallHandler):
         if operation is None:
             exchange.detail = f"the app supports {paths_of(terms)}"
             return Reason.UNKNOWN_OPERATION
-        named = model_in(terms, request.target)
-        target = _rewritten(exchange)
+        model = model_in(terms, request.target)
+        target = _rewritten_target(exchange)
         if target is not None:
             operation = find_rewritten(terms, request.method, target, operation)
-            named = model_in(terms, target) or named
-        if named is not None and not may_ask(consumer, named):
-            return _forbidden_model(exchange, named)
+            model = model_in(terms, target) or model
+        if model is not None and not may_use_model(consumer, model):
+            return _forbidden_model(exchange, model)
         return MeteredCall(terms, operation, consumer)
 
-    def _hold(self, exchange: Exchange, call: MeteredCall) -> Reason | FilterAction | None:
+    def _start_buffering(self, exchange: Exchange, call: MeteredCall) -> Reason | FilterAction | None:
         """Start buffering the body of a call."""
         media_type = content_type(exchange.request)
         is_json = call.format is not None or not is_form(media_type)
@@ -198,89 +198,89 @@ class CallMeter(CallHandler):
             layout = RESPONSES
         call.body = HeldBody(is_json=is_json, layout=layout, content_type=media_type)
         call.holding = True
-        early, exchange.pending = exchange.pending or (), None
-        for part in early:
-            if (reason := self._take(exchange, call, part)) is not None:
+        early_chunks, exchange.pending = exchange.pending or (), None
+        for part in early_chunks:
+            if (reason := self._buffer_chunk(exchange, call, part)) is not None:
                 return reason
         if exchange.request_done:
-            return self._finish(exchange, call) if call.body.is_read else FilterAction.WAIT
+            return self._finish(exchange, call) if call.body.is_parsed else FilterAction.WAIT
         if exchange.request.expect:
             exchange.request.expect = False
-            exchange.downstream.send_interim(_continue())
+            exchange.downstream.send_interim(_continue_response())
         exchange.downstream.resume_reading()
         return FilterAction.WAIT
 
     def request_body(self, exchange: Exchange, payload: bytes) -> bool:
         call = call_of(exchange)
-        most, routed = call.terms.max_body, exchange.routed
-        if call.holding and routed is not None and routed.most is not None:
-            most = routed.most if most is None else min(most, routed.most)
-        if most is not None and exchange.received > most:
-            self._proxy.give_up(exchange, Reason.BODY_TOO_LARGE, too_large(most))
+        limit, routed = call.terms.max_body, exchange.routed
+        if call.holding and routed is not None and routed.max_body_bytes is not None:
+            limit = routed.max_body_bytes if limit is None else min(limit, routed.max_body_bytes)
+        if limit is not None and exchange.received > limit:
+            self._proxy.fail(exchange, Reason.BODY_TOO_LARGE, body_limit_detail(limit))
             return True
         if call.holding:
-            reason = self._take(exchange, call, payload)
+            reason = self._buffer_chunk(exchange, call, payload)
             if reason is not None:
-                self._proxy.give_up(exchange, reason, exchange.detail)
+                self._proxy.fail(exchange, reason, exchange.detail)
         return call.holding
 
     def request_end(self, exchange: Exchange) -> None:
         call = call_of(exchange)
-        if call.body is None or not call.body.is_read:
+        if call.body is None or not call.body.is_parsed:
             return
         reason = self._finish(exchange, call)
         if not exchange.stopped:
             self._proxy.run(exchange, self._proxy.resume, reason)
 
-    def _take(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> Reason | None:
+    def _buffer_chunk(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> Reason | None:
         """Buffer a chunk. Large bodies are parsed in steps, so that other requests can run."""
         body = call.body
         assert body is not None
-        was_read = body.is_read
+        was_read = body.is_parsed
         body.feed(payload)
-        if body.size <= STEP:
-            return self._read(exchange, call, body)
-        if not body.is_read:
+        if body.size <= PARSE_STEP_BYTES:
+            return self._parse_step(exchange, call, body)
+        if not body.is_parsed:
             if was_read:
-                self._read_soon(exchange, call)
+                self._schedule_parse(exchange, call)
             # Keep reading after the last chunk, or a client disconnect would go unnoticed.
             if exchange.received < exchange.request.length:
                 exchange.downstream.pause_reading()
-        return self._take_room(exchange, call, body)
+        return self._reserve_memory(exchange, call, body)
 
-    def _read_soon(self, exchange: Exchange, call: MeteredCall) -> None:
-        asyncio.get_running_loop().call_soon(self._proxy.run, exchange, self._read_on, call)
+    def _schedule_parse(self, exchange: Exchange, call: MeteredCall) -> None:
+        asyncio.get_running_loop().call_soon(self._proxy.run, exchange, self._continue_parsing, call)
 
-    def _read_on(self, exchange: Exchange, call: MeteredCall) -> None:
+    def _continue_parsing(self, exchange: Exchange, call: MeteredCall) -> None:
         """Parse the next step of a large body."""
         body = call.body
         if body is None or exchange.stopped:
             return
-        reason = self._read(exchange, call, body)
+        reason = self._parse_step(exchange, call, body)
         if reason is not None:
-            self._proxy.give_up(exchange, reason, exchange.detail)
-        elif not body.is_read:
-            self._read_soon(exchange, call)
+            self._proxy.fail(exchange, reason, exchange.detail)
+        elif not body.is_parsed:
+            self._schedule_parse(exchange, call)
         elif exchange.request_done:
             self.request_end(exchange)
         else:
             exchange.downstream.resume_reading()
 
-    def _read(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
+    def _parse_step(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
         try:
-            body.read_on()
+            body.parse_step()
         except BadCall as error:
-            return _bad(exchange, error)
-        return self._take_room(exchange, call, body)
+            return _invalid_body(exchange, error)
+        return self._reserve_memory(exchange, call, body)
 
-    def _take_room(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
-        more = body.memory - call.room
-        if more <= 0:
+    def _reserve_memory(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
+        extra_bytes = body.memory - call.buffered_bytes
+        if extra_bytes <= 0:
             return None
-        if not self._room.take(holder_of(exchange.client), more, exchange.tenant):
-            exchange.reached = CapacityLimit.HELD_BYTES
+        if not self._body_memory.reserve(connection_key(exchange.client), extra_bytes, exchange.tenant):
+            exchange.exceeded_limit = CapacityLimit.HELD_BYTES
             return Reason.OVERLOADED
-        call.room += more
+        call.buffered_bytes += extra_bytes
         return None
 
     def _finish(self, exchange: Exchange, call: MeteredCall) -> Reason | None:
@@ -291,7 +291,7 @@ class CallMeter(CallHandler):
         call.holding = False
         exchange.pending = body.parts
         exchange.pending_size = body.size
-        catalog, consumer, asked = call.terms.catalog, exchange.consumer, ""
+        catalog, consumer, model_name = call.terms.catalog, exchange.consumer, ""
         try:
             if body.size or call.format is not None:
                 body.finish()
@@ -305,41 +305,41 @@ class CallMeter(CallHandler):
                 default = llm.model if catalog is None else catalog.default
                 if call.stored is not None and call.stored.home is not None:
                     default = call.stored.home.model or default
-                asked = requested_model(body, body.content_type, default)
+                model_name = requested_model(body, body.content_type, default)
                 if catalog is None:
-                    asked = llm.model or asked
-                if not may_ask(consumer, asked):
-                    return _forbidden_model(exchange, asked)
+                    model_name = llm.model or model_name
+                if not may_use_model(consumer, model_name):
+                    return _forbidden_model(exchange, model_name)
             if catalog is not None:
-                reason = self._choose(exchange, catalog, asked)
+                reason = self._choose(exchange, catalog, model_name)
                 if reason is not None:
                     return reason
-                llm = self._catalogs.terms_for(exchange, catalog, llm)
+                llm = self._catalogs.policy_for(exchange, catalog, llm)
                 if call.format is not None:
                     remove_client_salts(body)
-            _allow_fallback(exchange, call, asked)
+            _allow_fallback(exchange, call, model_name)
             self._plan(exchange, call, llm)
         except BadCall as error:
-            return _bad(exchange, error)
+            return _invalid_body(exchange, error)
         return None
 
     def _choose(self, exchange: Exchange, catalog: Catalog, model: str) -> Reason | None:
         """Choose a call's deployment. A stored response is pinned to the deployment that has it."""
         stored = call_of(exchange).stored
         home = None if stored is None else stored.home
-        if home is None or exchange.mark is not None:
+        if home is None or exchange.forward_token is not None:
             return self._catalogs.choose(exchange, catalog, model)
         found = deployment_of(catalog, model, home)
         return found if isinstance(found, Reason) else self._catalogs.pin(exchange, model, found)
 
-    def _plan(self, exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> None:
+    def _plan(self, exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> None:
         """Decide the reservation and the body changes under these settings. Raises BadCall."""
         body = call.body
         assert body is not None
         call.llm = llm
         if call.format is not None:
-            planned = plan(call.format, body, llm, call.most)
-            call.cap_key = _cap_key(exchange, call, llm) if planned.asks_cap else None
+            planned = plan(call.format, body, llm, call.max_units)
+            call.cap_key = _cap_key(exchange, call, llm) if planned.adds_cap else None
             call.plan = self._fit_server(call, planned, llm)
             call.units = call.plan.reserved
             deployed = exchange.deployed
@@ -348,7 +348,7 @@ class CallMeter(CallHandler):
         elif body.size:
             call.renamed = llm.model
 
-    def _fit_server(self, call: MeteredCall, planned: CallPlan, llm: LlmTerms) -> CallPlan:
+    def _fit_server(self, call: MeteredCall, planned: CallPlan, llm: LlmPolicy) -> CallPlan:
         """Fit the gateway's cap to the limits that the deployment's servers have reported."""
         key = call.cap_key
         known = None if key is None else self._cap_limits.get(key, time.monotonic())
@@ -363,16 +363,16 @@ class CallMeter(CallHandler):
             is_chat=call.format is not None and not call.format.cap,
         )
 
-    def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> bool:
+    def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> bool:
         """Return whether a call's cap was fitted to another deployment, or has to fit this one."""
         before = call.cap_key
         key = _cap_key(exchange, call, llm)
         if before is None or before == key:
             return False
         now = time.monotonic()
-        return any(self._cap_limits.get(one, now) is not None for one in (before, key))
+        return any(self._cap_limits.get(candidate, now) is not None for candidate in (before, key))
 
-    def _plan_again(self, exchange: Exchange, call: MeteredCall) -> None:
+    def _replan(self, exchange: Exchange, call: MeteredCall) -> None:
         """Replace the plan and the reservation of a call that has moved to another deployment.
 
         Raises:
@@ -381,13 +381,13 @@ class CallMeter(CallHandler):
         terms = call.terms
         if terms.catalog is None or terms.llm is None:
             return
-        llm = self._catalogs.terms_for(exchange, terms.catalog, terms.llm)
+        llm = self._catalogs.policy_for(exchange, terms.catalog, terms.llm)
         if llm == call.llm and not self._has_other_limits(exchange, call, llm):
             return
-        if call.taken and call.charged is not None:
-            self._meter.settle(call.charged.budgets, -call.units, call.taken)
-        call.taken = 0
-        call.asked = False
+        if call.charged_at and call.charged is not None:
+            self._meter.settle(call.charged.budgets, -call.units, call.charged_at)
+        call.charged_at = 0
+        call.charge_started = False
         call.refits = 0
         call.corrections = 0
         self._plan(exchange, call, llm)
@@ -396,24 +396,24 @@ class CallMeter(CallHandler):
 
     def reserve(self, exchange: Exchange) -> bool:
         call = call_of(exchange)
-        if call.fallback is not None and call.fallback.left:
+        if call.fallback is not None and call.fallback.abandoned:
             try:
-                self._plan_again(exchange, call)
+                self._replan(exchange, call)
             except BadCall as error:
-                self._proxy.give_up(exchange, _bad(exchange, error), str(error))
+                self._proxy.fail(exchange, _invalid_body(exchange, error), str(error))
                 return False
-        if call.asked or call.paid:
+        if call.charge_started or call.paid:
             return True
-        call.asked = True
-        most = call.most
-        if most is not None and call.units > most:
-            text = f"the request needs up to {_amount(call)}, but the limit is {most:,}"
+        call.charge_started = True
+        limit = call.max_units
+        if limit is not None and call.units > limit:
+            text = f"the request needs up to {_amount(call)}, but the limit is {limit:,}"
             if call.plan is not None and call.plan.cap is not None:
                 text += (
                     f"; shorten the prompt (estimated at {call.plan.prompt:,} tokens)"
                     f" or lower the output limit ({call.plan.cap:,} tokens)"
                 )
-            self._proxy.give_up(exchange, Reason.OVER_BUDGET, text)
+            self._proxy.fail(exchange, Reason.OVER_BUDGET, text)
             return False
         known = self.budgets(exchange, call)
         if not known.budgets:
@@ -422,8 +422,8 @@ class CallMeter(CallHandler):
         return self._charge(exchange, call, known)
 
     def _charge(self, exchange: Exchange, call: MeteredCall, budgets: CallerBudgets) -> bool:
-        told = self._meter.begin(budgets.charge(call.units), self._told, exchange)
-        return told is not None and self._judge(exchange, call, told[0], told[1])
+        result = self._meter.begin(budgets.charge(call.units), self._on_charged, exchange)
+        return result is not None and self._handle_charge(exchange, call, result[0], result[1])
 
     def budgets(self, exchange: Exchange, call: MeteredCall) -> CallerBudgets:
         """Return a caller's budgets for the app that it called."""
@@ -433,55 +433,55 @@ class CallMeter(CallHandler):
         model = "" if deployed is None else deployed.model
         caller = exchange.client if consumer is None else consumer.line
         key = exchange.tenant, vhost.app_id, model, caller
-        known = self._known.get(key)
+        known = self._budget_cache.get(key)
         if known is None or (known.limits is not call.budget and known.limits != call.budget):
-            if len(self._known) >= _MOST_KNOWN:
-                self._known.clear()
-            word = identity_key(model) if model else "-"
+            if len(self._budget_cache) >= _MAX_CACHED_CALLERS:
+                self._budget_cache.clear()
+            model_key = identity_key(model) if model else "-"
             known = CallerBudgets(
                 limits=call.budget,
                 app_id=vhost.app_id,
-                caller=exchange.caller_word,
-                model=word,
+                caller=exchange.caller_key,
+                model=model_key,
                 tenant=exchange.tenant,
             )
-            self._known[key] = known
+            self._budget_cache[key] = known
         return known
 
-    def _told(self, exchange: Exchange, wait: int, results: Sequence[int]) -> None:
+    def _on_charged(self, exchange: Exchange, wait: int, results: Sequence[int]) -> None:
         """Resume a call after an asynchronous charge has completed."""
         call = call_of(exchange)
         assert call.charged is not None
         if exchange.stopped:
             if not wait:
                 self._meter.settle(call.charged.budgets, -call.units, self._meter.now)
-        elif self._judge(exchange, call, wait, results):
+        elif self._handle_charge(exchange, call, wait, results):
             self._proxy.run(exchange, self._proxy.router.dispatch, None)
 
-    def _judge(
+    def _handle_charge(
         self, exchange: Exchange, call: MeteredCall, wait: int, results: Sequence[int]
     ) -> bool:
         """Return whether a charge succeeded. If it did not, reject the call."""
         assert call.charged is not None
-        if wait == BROKEN:
-            self._proxy.give_up(exchange, Reason.REDIS_UNAVAILABLE)
+        if wait == CHECK_FAILED:
+            self._proxy.fail(exchange, Reason.REDIS_UNAVAILABLE)
             return False
         if exchange.limits is not None:
             exchange.limits.budgets = call.charged.policies
             exchange.limits.results = results
             exchange.limits.counts_tokens = call.terms.llm is not None
         if not wait:
-            call.taken = self._meter.now
+            call.charged_at = self._meter.now
             return True
         if _refit(call, call.charged, results):
             self._meter.retract_refusal()
             return self._charge(exchange, call, call.charged)
-        exchange.wait = -(-wait // SECOND)
+        exchange.retry_after = -(-wait // SECOND)
         exchange.detail = (
             f"the request needs {_amount(call)}, but {call.charged.shortfall(results)}; "
-            f"retry in {exchange.wait} s"
+            f"retry in {exchange.retry_after} s"
         )
-        self._proxy.give_up(exchange, Reason.RATE_LIMITED)
+        self._proxy.fail(exchange, Reason.RATE_LIMITED)
         return False
 
     def for_host(
@@ -495,20 +495,20 @@ class CallMeter(CallHandler):
         lines = list(request.lines)
         if call.plan is not None or stored is not None:
             # The gateway has to read the usage and the ids in the response.
-            lines = [line for line in lines if _name(line) != b"accept-encoding"]
+            lines = [line for line in lines if _header_name(line) != b"accept-encoding"]
             lines.append(b"Accept-Encoding: identity")
         target = request.target if stored is None else stored.upstream_target(request.target)
-        head = request.again(request.method, target, request.authority, lines)
+        head = request.copy(request.method, target, request.authority, lines)
         if call.body is not None and call.body.size:
             # Read as a URL-encoded form or as UTF-7, a JSON string could contain any field.
             lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
-            lines.append(b"Content-Type: " + call.body.type_as_read)
+            lines.append(b"Content-Type: " + call.body.effective_content_type)
             pending = _body_for_host(call, call.body, request.target)
             if call.cache_salt:
                 pending, salt_line = with_salt(pending, call.cache_salt)
                 lines.append(salt_line)
             size = sum(map(len, pending))
-            head.lines = [_sized(line, size) for line in lines]
+            head.lines = [_with_content_length(line, size) for line in lines]
             if head.length != CHUNKED:
                 head.length = size
         return head, pending
@@ -534,8 +534,8 @@ class CallMeter(CallHandler):
         call = call_of(exchange)
         call.refusal = None
         if fits and self._correct_cap(exchange, call, refusal):
-            assert exchange.link is not None
-            self._proxy.router.resend(exchange, exchange.link)
+            assert exchange.pool is not None
+            self._proxy.router.resend(exchange, exchange.pool)
             return
         if done and refusal.head.length < 0:
             refusal.head.length = len(refusal.body)
@@ -547,7 +547,7 @@ class CallMeter(CallHandler):
         """Learn from a complete error response. Return whether to send the call again (14.14)."""
         assert call.plan is not None
         assert call.cap_key is not None
-        planned = corrected(call.plan, refusal.body, call.corrections)
+        planned = corrected_plan(call.plan, refusal.body, call.corrections)
         if planned is None:
             return False
         assert planned.cap is not None
@@ -578,19 +578,19 @@ class CallMeter(CallHandler):
     ) -> bytes:
         call = call_of(exchange)
         self._release(exchange, call)
-        made = call.plan
+        call_plan = call.plan
         if exchange.forward is None and call.format is not None:
             kind = (first_value(head.lines, b"content-type") or b"").partition(b";")[0]
             streamed = kind.strip().lower() == _EVENTS
-            hides = made is not None and made.hides_usage
+            hides = call_plan is not None and call_plan.hides_usage
             call.usage = UsageReader(
                 call.format, streamed=streamed, hides=hides, clock=time.monotonic
             )
-            if made is not None and made.asks_cap:
-                head.lines.append(b"X-Smartgw-Output-Cap: %d" % (made.cap or 0))
+            if call_plan is not None and call_plan.adds_cap:
+                head.lines.append(b"X-Smartgw-Output-Cap: %d" % (call_plan.cap or 0))
             if hides and streamed and not done and head.length >= 0:
                 head.length = CHUNKED
-                head.lines = [line for line in head.lines if _name(line) != b"content-length"]
+                head.lines = [line for line in head.lines if _header_name(line) != b"content-length"]
         if exchange.forward is None and call.stored is not None:
             self._responses.sign(exchange, call.stored, head, done=done)
         if call.model_list is not None:
@@ -598,14 +598,14 @@ class CallMeter(CallHandler):
                 call.model_list = None
             elif not done and head.length >= 0:
                 head.length = CHUNKED
-                head.lines = [line for line in head.lines if _name(line) != b"content-length"]
+                head.lines = [line for line in head.lines if _header_name(line) != b"content-length"]
         size = len(payload)
-        payload = call.passing(payload)
+        payload = call.feed_response(payload)
         if done:
-            payload += call.ended()
+            payload += call.finish_response()
             if len(payload) != size and head.length >= 0:
                 head.length = len(payload)
-                head.lines = [_sized(line, head.length) for line in head.lines]
+                head.lines = [_with_content_length(line, head.length) for line in head.lines]
         return payload
 
     def response_body(self, exchange: Exchange, payload: bytes) -> bytes:
@@ -615,7 +615,7 @@ class CallMeter(CallHandler):
         elif call.fallback is not None and call.fallback.reading is not None:
             call.fallback.reading.feed(payload)
         else:
-            return call.passing(payload)
+            return call.feed_response(payload)
         return b""
 
     def response_end(self, exchange: Exchange) -> bytes | None:
@@ -625,7 +625,7 @@ class CallMeter(CallHandler):
         elif call.fallback is not None and call.fallback.reading is not None:
             self._models.fall_back(exchange)
         else:
-            return call.ended()
+            return call.finish_response()
         return None
 
     def settle(self, exchange: Exchange) -> None:
@@ -637,8 +637,8 @@ class CallMeter(CallHandler):
         elif _sender_falls_back(exchange, call):
             call.attempts = 0  # only the attempt that answers is charged
         change = call.settle(exchange.status)
-        if change and call.taken and call.charged is not None:
-            self._meter.settle(call.charged.budgets, change, call.taken)
+        if change and call.charged_at and call.charged is not None:
+            self._meter.settle(call.charged.budgets, change, call.charged_at)
         if call.terms.llm is not None:
             call.report = report_call(
                 exchange, call, self._model_names, now=time.monotonic(), wall=time.time()
@@ -648,14 +648,14 @@ class CallMeter(CallHandler):
         """Release the buffered body of a call."""
         body, call.body = call.body, None
         if body is not None:
-            self._room.give_back(holder_of(exchange.client), call.room, exchange.tenant)
+            self._body_memory.release(connection_key(exchange.client), call.buffered_bytes, exchange.tenant)
 
 
 def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -> bool:
     """Return whether a local host may be refusing the output cap that the gateway added."""
-    if call.plan is None or not call.plan.asks_cap or head.status not in STATUSES:
+    if call.plan is None or not call.plan.adds_cap or head.status not in STATUSES:
         return False
-    return exchange.forward is None and not exchange.began and call.body is not None
+    return exchange.forward is None and not exchange.response_started and call.body is not None
 
 
 def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:
@@ -666,10 +666,10 @@ def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[byt
         if not changes:
             return with_model(body, call.renamed, add=takes_model(target))
         changes["model"] = call.renamed
-    return body.changed(changes) if changes else body.parts
+    return body.with_fields(changes) if changes else body.parts
 
 
-def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmTerms) -> CapKey:
+def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> CapKey:
     assert exchange.vhost is not None
     deployed = exchange.deployed
     return CapKey(
@@ -694,7 +694,7 @@ def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) ->
     """Lower the gateway's cap after a refused charge. Return whether to charge again (14.14)."""
     planned = call.plan
     llm = call.llm
-    if planned is None or llm is None or not planned.asks_cap or call.refits >= _MAX_REFITS:
+    if planned is None or llm is None or not planned.adds_cap or call.refits >= _MAX_REFITS:
         return False
     fitted = fit_remaining(
         planned,
@@ -710,7 +710,7 @@ def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) ->
     return True
 
 
-def _renames(request: RequestHead, llm: LlmTerms) -> bool:
+def _needs_model_rename(request: RequestHead, llm: LlmPolicy) -> bool:
     """Return whether `llm.model` has to be put into a body with a fixed price (14.14)."""
     if llm.model is None or request.length == 0:
         return False
@@ -737,23 +737,23 @@ def _allow_fallback(exchange: Exchange, call: MeteredCall, model: str) -> None:
 def _sender_falls_back(exchange: Exchange, call: MeteredCall) -> bool:
     """Return whether a forwarded call has failed so that its sender tries another server."""
     fallback = call.fallback
-    if fallback is None or exchange.mark is None or call.terms.catalog is None:
+    if fallback is None or exchange.forward_token is None or call.terms.catalog is None:
         return False
     if exchange.reason is None:
         return call.declined
-    return call.repeatable and exchange.status >= 500 and fallback.follows(exchange.reason)
+    return call.repeatable and exchange.status >= 500 and fallback.applies_to(exchange.reason)
 
 
-def _name(line: bytes) -> bytes:
+def _header_name(line: bytes) -> bytes:
     return line.partition(b":")[0].lower()
 
 
-def _sized(line: bytes, size: int) -> bytes:
+def _with_content_length(line: bytes, size: int) -> bytes:
     """Return a header line, with its value replaced by `size` if it is Content-Length."""
-    return b"Content-Length: %d" % size if _name(line) == b"content-length" else line
+    return b"Content-Length: %d" % size if _header_name(line) == b"content-length" else line
 
 
-def _bad(exchange: Exchange, error: BadCall) -> Reason:
+def _invalid_body(exchange: Exchange, error: BadCall) -> Reason:
     """Record the details of an invalid body for the error response."""
     call_of(exchange).pointer = error.pointer
     exchange.detail = str(error)
@@ -764,7 +764,7 @@ def _amount(call: MeteredCall) -> str:
     """Return what a call reserves, in tokens if a token costs one unit."""
     llm = call.llm
     in_tokens = call.format is not None and llm is not None and llm.weights == TokenWeights()
-    return counted(call.units, "token" if in_tokens else "unit")
+    return pluralize(call.units, "token" if in_tokens else "unit")
 
 
 def _forbidden_model(exchange: Exchange, model: str) -> Reason:
@@ -781,7 +781,7 @@ def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None
         return None
     request = exchange.request
     model = retrieved_model(request.method, request.target)
-    if model is not None and not may_ask(consumer, model):
+    if model is not None and not may_use_model(consumer, model):
         exchange.detail = f"the API key may use {quoted_names(consumer.models)}"
         return Reason.MODEL_NOT_FOUND
     if is_model_list(request.method, request.target):
@@ -790,27 +790,27 @@ def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None
     return None
 
 
-def _rewritten(exchange: Exchange) -> bytes | None:
+def _rewritten_target(exchange: Exchange) -> bytes | None:
     """Return the target that the upstream gets, or None if it is the client's."""
     return None if exchange.routed is None else target_of(exchange, exchange.routed)
 
 
-def _names_model(target: bytes) -> bool:
+def _query_has_model(target: bytes) -> bool:
     """Return whether the query has a `model` parameter in any spelling."""
     query = target.partition(b"?")[2]
-    fields = query.replace(b";", b"&").split(b"&", _MAX_FIELDS)
-    if len(fields) > _MAX_FIELDS:
+    fields = query.replace(b";", b"&").split(b"&", _MAX_QUERY_PARAMETERS)
+    if len(fields) > _MAX_QUERY_PARAMETERS:
         return True
-    return any(unquote_to_bytes(each.partition(b"=")[0]).lower() == b"model" for each in fields)
+    return any(unquote_to_bytes(parameter.partition(b"=")[0]).lower() == b"model" for parameter in fields)
 
 
-def _hides_model(exchange: Exchange) -> bool:
+def _needs_model_check(exchange: Exchange) -> bool:
     """Return whether a fixed-price call's body must be parsed to find its model (14.9)."""
     consumer = exchange.consumer
     return consumer is not None and consumer.is_limited and exchange.request.length != 0
 
 
-def _continue() -> ResponseHead:
+def _continue_response() -> ResponseHead:
     """Build a 100 Continue response."""
     head = ResponseHead()
     head.status = _CONTINUE

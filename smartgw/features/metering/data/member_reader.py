@@ -4,7 +4,7 @@ import json
 import re
 from typing import Final
 
-MAX_MEMBER: Final = 16_384
+MAX_FIELD_BYTES: Final = 16_384
 """Maximum size in bytes of a field name or a captured value."""
 TOO_LONG: Final = b""
 """Placeholder for a value that is present but too large to capture."""
@@ -12,7 +12,7 @@ TOO_LONG: Final = b""
 Path = tuple[bytes, ...]
 """The field names that lead to a value, outermost first."""
 
-_BLANKS: Final = re.compile(rb"[ \t\n\r]++")
+_WHITESPACE: Final = re.compile(rb"[ \t\n\r]++")
 _STRING: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
 _FLAT: Final = re.compile(rb'[^"\[\]{}]*+')
 _SCALAR: Final = re.compile(rb"[^,\]} \t\n\r]*+")
@@ -25,16 +25,16 @@ _OPEN_OBJECT: Final = 0x7B
 _CLOSE_OBJECT: Final = 0x7D
 
 # Parser states.
-_BEFORE: Final = 0
+_START: Final = 0
 _NAME: Final = 1
 _AFTER_NAME: Final = 2
 _VALUE: Final = 3
 _AFTER_VALUE: Final = 4
-_BEHIND: Final = 5
-_BROKEN: Final = 6
+_DONE: Final = 5
+_INVALID: Final = 6
 
 
-class MemberReader:
+class JsonFieldReader:
     """Parses one JSON object. Fields that were not requested are skipped without validation.
 
     Attributes:
@@ -45,10 +45,10 @@ class MemberReader:
         "_depth",
         "_escaped",
         "_expects",
-        "_inner",
-        "_kept",
+        "_parent_paths",
+        "_captured",
         "_path",
-        "_quoted",
+        "_in_string",
         "_scalar",
         "_size",
         "_wanted",
@@ -59,53 +59,53 @@ class MemberReader:
         """`wanted` holds the paths of the fields to capture, which may be nested."""
         self.found: dict[Path, bytes] = {}
         self._wanted = wanted
-        self._inner = frozenset([path[:size] for path in wanted for size in range(1, len(path))])
-        self._expects = _BEFORE
+        self._parent_paths = frozenset([path[:size] for path in wanted for size in range(1, len(path))])
+        self._expects = _START
         self._path: list[bytes] = []
         # Nesting depth within the current name or value.
         self._depth = 0
-        self._quoted = self._escaped = self._scalar = False
-        self._kept: list[bytes] | None = None
+        self._in_string = self._escaped = self._scalar = False
+        self._captured: list[bytes] | None = None
         self._size = 0
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the object is complete and has no trailing data."""
-        return self._expects == _BEHIND
+        return self._expects == _DONE
 
     def feed(self, data: bytes) -> None:
         """Parse the next chunk."""
-        at, size = 0, len(data)
-        while at < size and self._expects != _BROKEN:
-            if self._quoted or self._scalar or self._depth:
-                end = self._skip(data, at)
-                self._keep(data[at:end])
-                at = end
-                if not (self._quoted or self._scalar or self._depth):
-                    self._end_word()
+        offset, size = 0, len(data)
+        while offset < size and self._expects != _INVALID:
+            if self._in_string or self._scalar or self._depth:
+                end = self._skip(data, offset)
+                self._capture(data[offset:end])
+                offset = end
+                if not (self._in_string or self._scalar or self._depth):
+                    self._end_token()
                 continue
-            octet = data[at]
+            octet = data[offset]
             if octet <= 0x20:
-                blanks = _BLANKS.match(data, at)
-                if blanks is None:
-                    self._expects = _BROKEN
+                whitespace = _WHITESPACE.match(data, offset)
+                if whitespace is None:
+                    self._expects = _INVALID
                 else:
-                    at = blanks.end()
+                    offset = whitespace.end()
             elif self._expects == _VALUE:
-                at += self._begin_value(octet)
+                offset += self._begin_value(octet)
             else:
-                self._take(octet)
-                at += 1
+                self._consume(octet)
+                offset += 1
 
-    def _take(self, octet: int) -> None:
+    def _consume(self, octet: int) -> None:
         """Consume a structural byte between names and values."""
         expects = self._expects
-        if expects == _BEFORE and octet == _OPEN_OBJECT:
+        if expects == _START and octet == _OPEN_OBJECT:
             self._path.append(b"")
             self._expects = _NAME
         elif expects == _NAME and octet == _QUOTE:
-            self._quoted = True
-            self._kept = []
+            self._in_string = True
+            self._captured = []
             self._size = 0
         elif expects == _AFTER_NAME and octet == _COLON:
             self._expects = _VALUE
@@ -113,92 +113,92 @@ class MemberReader:
             self._expects = _NAME
         elif (expects in (_NAME, _AFTER_VALUE)) and octet == _CLOSE_OBJECT:
             self._path.pop()
-            self._expects = _AFTER_VALUE if self._path else _BEHIND
+            self._expects = _AFTER_VALUE if self._path else _DONE
         else:
-            self._expects = _BROKEN
+            self._expects = _INVALID
 
     def _begin_value(self, octet: int) -> int:
         """Begin a value, and return the number of bytes consumed."""
         path = tuple(self._path)
-        if octet == _OPEN_OBJECT and path in self._inner:
+        if octet == _OPEN_OBJECT and path in self._parent_paths:
             self._path.append(b"")
             self._expects = _NAME
             return 1
-        self._kept = [] if path in self._wanted else None
+        self._captured = [] if path in self._wanted else None
         self._size = 0
-        self._quoted = octet == _QUOTE
+        self._in_string = octet == _QUOTE
         if octet in (_OPEN_OBJECT, _OPEN_LIST):
             self._depth = 1
-        elif not self._quoted:
+        elif not self._in_string:
             self._scalar = True
             return 0
-        self._keep(bytes([octet]))
+        self._capture(bytes([octet]))
         return 1
 
-    def _skip(self, data: bytes, at: int) -> int:
+    def _skip(self, data: bytes, offset: int) -> int:
         """Return the offset at which the current name or value ends, or the end of the data."""
         size = len(data)
         if self._scalar:
-            scalar = _SCALAR.match(data, at)
+            scalar = _SCALAR.match(data, offset)
             assert scalar is not None
             self._scalar = scalar.end() == size
             return scalar.end()
-        while at < size:
+        while offset < size:
             if self._escaped:
                 self._escaped = False
-                at += 1
-            elif self._quoted:
-                string = _STRING.match(data, at)
+                offset += 1
+            elif self._in_string:
+                string = _STRING.match(data, offset)
                 assert string is not None
-                at = string.end()
-                if at < size:
+                offset = string.end()
+                if offset < size:
                     # If this is a backslash, its escape sequence continues in the next chunk.
-                    self._escaped = data[at] == _BACKSLASH
-                    self._quoted = self._escaped
-                    at += 1
-                    if not (self._quoted or self._depth):
+                    self._escaped = data[offset] == _BACKSLASH
+                    self._in_string = self._escaped
+                    offset += 1
+                    if not (self._in_string or self._depth):
                         break
             else:
-                flat = _FLAT.match(data, at)
+                flat = _FLAT.match(data, offset)
                 assert flat is not None
-                at = flat.end()
-                if at < size:
-                    octet = data[at]
-                    at += 1
+                offset = flat.end()
+                if offset < size:
+                    octet = data[offset]
+                    offset += 1
                     if octet == _QUOTE:
-                        self._quoted = True
+                        self._in_string = True
                     elif octet in (_OPEN_OBJECT, _OPEN_LIST):
                         self._depth += 1
                     else:
                         self._depth -= 1
                         if not self._depth:
                             break
-        return at
+        return offset
 
-    def _keep(self, part: bytes) -> None:
-        kept = self._kept
-        if kept is not None:
+    def _capture(self, part: bytes) -> None:
+        captured = self._captured
+        if captured is not None:
             self._size += len(part)
-            if self._size > MAX_MEMBER:
-                kept.clear()
+            if self._size > MAX_FIELD_BYTES:
+                captured.clear()
             else:
-                kept.append(part)
+                captured.append(part)
 
-    def _end_word(self) -> None:
+    def _end_token(self) -> None:
         """Handle the end of a name or a value."""
-        text = b"" if self._kept is None else b"".join(self._kept)
-        if self._size > MAX_MEMBER:
+        text = b"" if self._captured is None else b"".join(self._captured)
+        if self._size > MAX_FIELD_BYTES:
             text = TOO_LONG
         if self._expects == _NAME:
-            self._path[len(self._path) - 1] = _name(text)
+            self._path[len(self._path) - 1] = _decode_name(text)
             self._expects = _AFTER_NAME
             return
-        if self._kept is not None:
+        if self._captured is not None:
             self.found[tuple(self._path)] = text
         self._expects = _AFTER_VALUE
 
 
-def _name(text: bytes) -> bytes:
+def _decode_name(text: bytes) -> bytes:
     """Decode a field name, removing its closing quote and any escapes."""
     if b"\\" not in text:
         return text.removesuffix(b'"')

@@ -4,7 +4,7 @@ import json
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
-from smartgw.routing.consumer import Consumer, may_ask
+from smartgw.routing.consumer import Consumer, may_use_model
 
 MAX_BYTES: Final = 1 << 20
 """Maximum size of a model list that the gateway parses."""
@@ -52,4 +52,4 @@ class ModelListFilter:
 
     def _allows(self, model: object) -> bool:
         name = model.get("id") if isinstance(model, dict) else None
-        return isinstance(name, str) and may_ask(self._consumer, name)
+        return isinstance(name, str) and may_use_model(self._consumer, name)

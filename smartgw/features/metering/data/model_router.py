@@ -21,7 +21,7 @@ from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.router import MAX_HOSTS_TRIED
 from smartgw.routing.clusters.failover import Outcome, RetryPlan
 from smartgw.routing.clusters.forward_status import parse
-from smartgw.routing.clusters.retries import OF_A_PEER, OUTCOMES, Failure
+from smartgw.routing.clusters.retries import PEER_REASONS, OUTCOMES, Failure
 from smartgw.routing.rules.document import HOSTS
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
@@ -30,7 +30,7 @@ from smartgw_hosts.http.heads import ResponseHead
 
 _ERROR_BODY_SECONDS: Final = 1.0
 """How long a fallback waits for the body of a model server's error response."""
-_UNSERVED: Final = frozenset((*OUTCOMES, *OF_A_PEER.values()))
+_UNSERVED: Final = frozenset((*OUTCOMES, *PEER_REASONS.values()))
 """Reasons that depend on the hosts or clusters that were tried, and not on the request."""
 
 
@@ -43,35 +43,35 @@ class ModelRouter(ModelRouting):
         self._loop = proxy.router.pools.loop
         self._cooldowns = cooldowns
 
-    def route_pinned(self, exchange: Exchange, asked: VirtualHost) -> None:
+    def route_pinned(self, exchange: Exchange, vhost: VirtualHost) -> None:
         """Send a request to the host that stores its response, and to no other (13.25)."""
         router, routed, stored = self._router, exchange.routed, call_of(exchange).stored
         assert stored is not None
         home = stored.home
         assert home is not None
         if home.cluster == NO_CLUSTER:
-            is_home = asked.outside and router.callers.by_token(asked, home.host) is not None
+            is_home = vhost.external and router.callers.by_token(vhost, home.host) is not None
         else:
-            is_home = not asked.outside and tag_of(asked.app_id) == home.app
+            is_home = not vhost.external and tag_of(vhost.app_id) == home.app
         if not is_home:
-            if routed is not None and routed.left:
+            if routed is not None and routed.fallbacks:
                 router.route_to_next(exchange)
             else:
-                self._proxy.give_up(exchange, Reason.NO_UPSTREAM)
+                self._proxy.fail(exchange, Reason.NO_UPSTREAM)
             return
         if routed is not None:
-            routed.left = []
-        if not asked.outside:
+            routed.fallbacks = []
+        if not vhost.external:
             # A traffic split may have chosen another version than the one that has the response.
-            exchange.asked = router.table_of(exchange).app(asked.app_id) or asked
+            exchange.target = router.table_of(exchange).app(vhost.app_id) or vhost
         if stored.peer is None:
             router.dispatch(exchange, None)
             return
         assert exchange.view is not None
         read = exchange.request.method in SAFE_METHODS
-        plan = RetryPlan(router.failover, exchange.view, asked.app_id, read=read)
+        plan = RetryPlan(router.failover, exchange.view, vhost.app_id, read=read)
         exchange.track_attempts().plan = plan
-        router.forward(exchange, plan.only_at(stored.peer, exchange.until, self._loop.time()))
+        router.forward(exchange, plan.only_at(stored.peer, exchange.response_deadline, self._loop.time()))
 
     def candidates(self, exchange: Exchange) -> list[HostEntry] | None:
         deployed = exchange.deployed
@@ -82,7 +82,7 @@ class ModelRouter(ModelRouting):
         if not cooling and not skips:
             return None
         tried = exchange.track_attempts().tried or set()
-        hosts = self._router.untried(exchange, tried) if len(tried) < MAX_HOSTS_TRIED else []
+        hosts = self._router.untried_hosts(exchange, tried) if len(tried) < MAX_HOSTS_TRIED else []
         if not hosts and not tried and not skips:
             return None  # all hosts are full or gone, and their pools report which
         return [host for host in hosts if host.host_id not in cooling] or hosts
@@ -90,22 +90,22 @@ class ModelRouter(ModelRouting):
     def is_answer(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> bool:
         """Like `Router.is_answer`, but try another model server if this one declined the call."""
         call = call_of(exchange)
-        if call.replayed_from is None and not self._router.is_answer(exchange, head):
+        if call.replayed_from is None and not self._router.accept_response(exchange, head):
             return False
         fallback = call.fallback
         if fallback is None or head.status not in fallback.statuses:
             return True
-        report = parse(head.noted.get(headers.ANSWER), head.status)
+        report = parse(head.captured.get(headers.ANSWER), head.status)
         fallback.peer_declined = exchange.forward is not None and report.declined
         if exchange.forward is not None and not report.declined:
             return True  # a 429 may be the peer's own limit, which must not be evaded
-        pool = exchange.link
+        pool = exchange.pool
         retry_after = headers.first_value(head.lines, b"retry-after")
         # Servers answer some malformed calls with 500, which must not divert other callers.
         self._cool_down(exchange, pool, retry_after, only_caller=head.status == 500)
         cause = FallbackCause.DECLINED if head.status in DECLINED else FallbackCause.ERROR
         if pool is None or not self._take_retry(exchange, cause):
-            forwarded = exchange.mark is not None and exchange.deployed is not None
+            forwarded = exchange.forward_token is not None and exchange.deployed is not None
             call.declined = forwarded and call.repeatable
             return True
         saved = fallback.saved = SavedResponse(
@@ -135,21 +135,21 @@ class ModelRouter(ModelRouting):
 
     def dropped(self, exchange: Exchange, reason: Reason, *, peer_replied: bool) -> bool:
         fallback = _fallback_of(exchange)
-        if exchange.sent is Sent.NONE or not fallback.follows(reason):
+        if exchange.sent is Sent.NONE or not fallback.applies_to(reason):
             return False
-        self._cool_down(exchange, exchange.link)
+        self._cool_down(exchange, exchange.pool)
         if call_of(exchange).repeatable and fallback.count and not fallback.revisits:
             # The call may return once to the servers that it has left, because in a rolling
             # restart a server goes down just after the previous one has come back.
             fallback.revisits = True
             exchange.track_attempts().tried = None
             if (deployed := exchange.deployed) is not None:
-                deployed.others = [*deployed.others, *fallback.left]
+                deployed.others = [*deployed.others, *fallback.abandoned]
         if not self._take_retry(exchange, FallbackCause.RESET):
             return False
         self._router.end_attempt(exchange, Outcome.BROKEN, peer_replied=peer_replied)
         fallback.reset_locally = exchange.forward is None
-        fallback.reset = reason if peer_replied or fallback.reset_locally else OF_A_PEER[reason]
+        fallback.reset = reason if peer_replied or fallback.reset_locally else PEER_REASONS[reason]
         self.fall_back(exchange)
         return True
 
@@ -192,7 +192,7 @@ class ModelRouter(ModelRouting):
         if (
             not router.may_retry(exchange, Failure.MODEL_FAILED)
             or router.is_overdue(exchange)
-            or not self._has_next_server(exchange, exchange.link)
+            or not self._has_next_server(exchange, exchange.pool)
             or not router.take_retry(exchange, Failure.MODEL_FAILED, exchange.vhost.app_id)
         ):
             return False
@@ -208,13 +208,13 @@ class ModelRouter(ModelRouting):
         if exchange.forward is not None:
             if deployed is None or plan is None:
                 return False
-            return plan.others(self._loop.time(), again=True, sent=False)
-        tried = exchange.track_attempts().tried_and(pool)
-        return len(tried) < MAX_HOSTS_TRIED and bool(self._router.untried(exchange, tried))
+            return plan.has_next(self._loop.time(), replayable=True, sent=False)
+        tried = exchange.track_attempts().tried_with(pool)
+        return len(tried) < MAX_HOSTS_TRIED and bool(self._router.untried_hosts(exchange, tried))
 
     def fall_back(self, exchange: Exchange) -> None:
         """Abandon the current model server without charging for it, and try the next one."""
-        router, pool, plan = self._router, exchange.link, exchange.plan
+        router, pool, plan = self._router, exchange.pool, exchange.plan
         assert pool is not None
         _fallback_of(exchange).reading = None
         call_of(exchange).attempts = 0
@@ -232,16 +232,16 @@ class ModelRouter(ModelRouting):
         router, fallback, routed = self._router, _fallback_of(exchange), exchange.routed
         unsent = exchange.sent is Sent.NONE and router.may_retry(exchange, Failure.NOT_SERVED)
         if not unsent or router.is_overdue(exchange) or reason not in _UNSERVED:
-            self._proxy.give_up(exchange, reason, detail)
+            self._proxy.fail(exchange, reason, detail)
             return
         if fallback.failure is None and reason is not Reason.NO_UPSTREAM:
             fallback.failure = reason
         deployed = exchange.deployed
         if routed is not None and deployed is not None and deployed.others:
-            fallback.left.append(deployed)
+            fallback.abandoned.append(deployed)
             routed.deployed = deployed.others[0]
             routed.deployed.others = deployed.others[1:]
-            routed.left = [HOSTS]
+            routed.fallbacks = [HOSTS]
             router.leave_upstream(exchange)
         elif fallback.saved is not None:
             self._replay(exchange, fallback.saved)
@@ -250,9 +250,9 @@ class ModelRouter(ModelRouting):
             exchange.sent = Sent.FULL
             call_of(exchange).attempts = int(fallback.reset_locally)
             exchange.forward = None
-            self._proxy.give_up(exchange, fallback.reset)
+            self._proxy.fail(exchange, fallback.reset)
         else:
-            self._proxy.give_up(exchange, fallback.failure or reason, detail)
+            self._proxy.fail(exchange, fallback.failure or reason, detail)
 
     def _replay(self, exchange: Exchange, saved: SavedResponse) -> None:
         """Send the client a saved error response, as if no other server had been tried."""

@@ -9,28 +9,28 @@ from itertools import islice
 from typing import Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
-from smartgw.base.errors import MAX_NAMED, Reason, quoted_names
-from smartgw.base.identity import own_identity
+from smartgw.base.errors import MAX_LISTED_NAMES, Reason, quoted_names
+from smartgw.base.identity import load_gateway_identity
 from smartgw.base.settings.core import Settings
 from smartgw.features.metering.data.fallback import CooldownKey, Cooldowns
 from smartgw.features.metering.data.salts import salts_of
 from smartgw.proxy.router import Router
-from smartgw.routing.access_policy import LLM_GAP, LlmTerms
+from smartgw.routing.access_policy import LLM_IDLE_TIMEOUT, LlmPolicy
 from smartgw.routing.clusters.forward_tokens import ForwardToken
-from smartgw.routing.consumer import Consumer, may_ask
+from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import (
     Candidate,
     Catalog,
     Deployment,
-    Standing,
+    AppAvailability,
     candidates,
-    listed,
+    model_list_entry,
 )
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import Exchange, FilterAction
-from smartgw_hosts.guard import DEPLOYMENT_FIELD
+from smartgw_hosts.guard import DEPLOYMENT_HEADER
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity
 from smartgw_hosts.protocol.ids import check_id
@@ -50,7 +50,7 @@ class Catalogs:
         self._router = router
         self.cooldowns = Cooldowns()
         # Without the cluster's key, salts differ between processes, but still keep tenants apart.
-        self._identity = own_identity(settings) or Identity.from_seed(os.urandom(SEED_BYTES))
+        self._identity = load_gateway_identity(settings) or Identity.from_seed(os.urandom(SEED_BYTES))
         self.configure(settings)
 
     def configure(self, settings: Settings) -> None:
@@ -71,16 +71,16 @@ class Catalogs:
         app_id, rest = vhost.app_id, path[len(_MODELS) :]
         found: object
         if not rest:
-            names = _allowed(catalog, exchange.consumer)
-            found = {"object": "list", "data": [listed(app_id, name) for name in names]}
+            names = _allowed_models(catalog, exchange.consumer)
+            found = {"object": "list", "data": [model_list_entry(app_id, name) for name in names]}
         elif rest[:1] != b"/":
             return None
         else:
             name = unquote_to_bytes(rest[1:]).decode(errors="replace")
-            if name not in catalog.models or not may_ask(exchange.consumer, name):
-                exchange.detail = _available(catalog, exchange.consumer)
+            if name not in catalog.models or not may_use_model(exchange.consumer, name):
+                exchange.detail = _describe_available_models(catalog, exchange.consumer)
                 return Reason.MODEL_NOT_FOUND
-            found = listed(app_id, name)
+            found = model_list_entry(app_id, name)
         routed = exchange.routed = exchange.routed or Routed(None, ())
         body = json.dumps(found, ensure_ascii=False).encode() + b"\n"
         routed.answer = PluginAnswer(200, _JSON, body)
@@ -94,14 +94,14 @@ class Catalogs:
             return None
         deployments = catalog.models.get(model)
         if deployments is None:
-            exchange.detail = _available(catalog, exchange.consumer)
+            exchange.detail = _describe_available_models(catalog, exchange.consumer)
             return Reason.MODEL_NOT_FOUND
         view = self._router.view
         standings = self._standings(deployments)
         peers = bool(view.peers) and view.failover
         order = candidates(deployments, standings, random.random, peers=peers)
         if not order:
-            return Reason.SATURATED if Standing.FULL in standings.values() else Reason.NO_UPSTREAM
+            return Reason.SATURATED if AppAvailability.FULL in standings.values() else Reason.NO_UPSTREAM
         assert exchange.vhost is not None
         first, *others = self._postpone_cooling(
             exchange.vhost.app_id, model, exchange.caller, order
@@ -119,7 +119,7 @@ class Catalogs:
         app_id = exchange.vhost.app_id
         salts = salts_of(self._identity, app_id)
         routed = exchange.routed = exchange.routed or Routed(None, ())
-        routed.deployed = self._deployed(app_id, model, deployment, salts)
+        routed.deployed = self._deployed_call(app_id, model, deployment, salts)
         return None
 
     def _postpone_cooling(
@@ -132,7 +132,7 @@ class Catalogs:
         last_resort: list[DeployedCall] = []
 
         def attempt(candidate: Candidate, skipped: frozenset[str]) -> DeployedCall:
-            deployed = self._deployed(catalog_id, model, candidate.deployment, salts)
+            deployed = self._deployed_call(catalog_id, model, candidate.deployment, salts)
             deployed.local = not candidate.remote
             deployed.remote = candidate.remote
             deployed.skipped = skipped
@@ -156,7 +156,7 @@ class Catalogs:
         vhost = self._router.snapshot.app(candidate.deployment.app_id)
         return frozenset(() if vhost is None else (host.host_id for host in vhost.hosts))
 
-    def terms_for(self, exchange: Exchange, catalog: Catalog, terms: LlmTerms) -> LlmTerms:
+    def policy_for(self, exchange: Exchange, catalog: Catalog, terms: LlmPolicy) -> LlmPolicy:
         """Return the settings for a call's current deployment, including the upstream model name.
 
         The name is taken from the deployment, its app or the catalog, in that order.
@@ -164,72 +164,72 @@ class Catalogs:
         deployed = exchange.deployed
         assert deployed is not None
         app = self._router.snapshot.app(deployed.app_id)
-        named = None if app is None or app.policy.terms is None else app.policy.terms.llm
-        model = None if named is None else named.model
+        app_llm = None if app is None or app.policy.access is None else app.policy.access.llm
+        model = None if app_llm is None else app_llm.model
         # Always send a model name, because a host's default model may belong to another tenant.
         terms = replace(terms, model=model or terms.model or deployed.model)
-        for one in catalog.models.get(deployed.model, ()):
-            if one.deployment_id == deployed.deployment_id and one.app_id == deployed.app_id:
-                return replace(terms, **one.overrides)
+        for entry in catalog.models.get(deployed.model, ()):
+            if entry.deployment_id == deployed.deployment_id and entry.app_id == deployed.app_id:
+                return replace(terms, **entry.overrides)
         return terms
 
-    def receive(self, exchange: Exchange, mark: ForwardToken, told: bytes) -> None:
+    def receive(self, exchange: Exchange, mark: ForwardToken, header_value: bytes) -> None:
         """Use the deployment chosen by the peer that forwarded a call.
 
         `header_value` is the value of `x-smartgw-deployment`: the deployment ID, two salts and the
         catalog.
         """
-        deployment_id, *words = told.decode("latin-1").split(" ")
+        deployment_id, *words = header_value.decode("latin-1").split(" ")
         deployment = Deployment(check_id("deployment", deployment_id), mark.app_id)
         catalog_id = unquote(words[2]) if len(words) > 2 else ""
-        exchange.gap = exchange.gap or LLM_GAP
+        exchange.idle_timeout = exchange.idle_timeout or LLM_IDLE_TIMEOUT
         exchange.routed = Routed(None, ())
-        exchange.routed.deployed = self._deployed(catalog_id, "", deployment, words[:2])
+        exchange.routed.deployed = self._deployed_call(catalog_id, "", deployment, words[:2])
 
-    def _deployed(
+    def _deployed_call(
         self, catalog_id: str, model: str, deployment: Deployment, salts: Sequence[str]
     ) -> DeployedCall:
-        field = b"%b: %b" % (DEPLOYMENT_FIELD, deployment.deployment_id.encode())
+        field = b"%b: %b" % (DEPLOYMENT_HEADER, deployment.deployment_id.encode())
         values = [salt.encode() for salt in salts]
         lines = [b"%b: %b" % pair for pair in zip(self._salt_names, values, strict=False)]
-        link_line = b" ".join((field, *values, quote(catalog_id).encode()))
+        peer_line = b" ".join((field, *values, quote(catalog_id).encode()))
         deployed = DeployedCall(
             catalog_id,
             model,
             deployment.app_id,
             deployment.deployment_id,
             [field, *lines],
-            link_line,
+            peer_line,
         )
         deployed.cache_salt = salts[0] if salts else ""
         return deployed
 
-    def _standings(self, deployments: Sequence[Deployment]) -> dict[str, Standing]:
+    def _standings(self, deployments: Sequence[Deployment]) -> dict[str, AppAvailability]:
         """Return the state of the local hosts of each active app that may get calls."""
         standings = {}
-        for one in deployments:
-            vhost = self._router.snapshot.app(one.app_id) if one.weight else None
+        for entry in deployments:
+            vhost = self._router.snapshot.app(entry.app_id) if entry.weight else None
             if vhost is not None and vhost.policy.state is AppState.ACTIVE:
-                standings[one.app_id] = self._standing(vhost)
+                standings[entry.app_id] = self._standing(vhost)
         return standings
 
-    def _standing(self, vhost: VirtualHost) -> Standing:
+    def _standing(self, vhost: VirtualHost) -> AppAvailability:
         full = False
         for host in vhost.hosts:
-            pool = self._router.pools.link(host)
-            if not pool.is_out():
-                return Standing.SERVING
-            full = full or not pool.fault
-        return Standing.FULL if full else Standing.AWAY
+            pool = self._router.pools.pool_for(host)
+            if not pool.is_ejected():
+                return AppAvailability.SERVING
+            full = full or not pool.last_error
+        return AppAvailability.FULL if full else AppAvailability.AWAY
 
 
-def _allowed(catalog: Catalog, consumer: Consumer | None) -> Iterator[str]:
-    return (name for name in catalog.models if may_ask(consumer, name))
+def _allowed_models(catalog: Catalog, consumer: Consumer | None) -> Iterator[str]:
+    return (name for name in catalog.models if may_use_model(consumer, name))
 
 
-def _available(catalog: Catalog, consumer: Consumer | None) -> str:
+def _describe_available_models(catalog: Catalog, consumer: Consumer | None) -> str:
     """Return the error detail for an unknown model. It is the same for every name (13.16)."""
-    names = list(islice(_allowed(catalog, consumer), MAX_NAMED + 1))
+    names = list(islice(_allowed_models(catalog, consumer), MAX_LISTED_NAMES + 1))
     if not names:
         return "no models are available to this caller"
     return f"choose one of {quoted_names(names)} (see GET /v1/models)"

@@ -7,8 +7,8 @@ from urllib.parse import unquote_to_bytes
 
 from smartgw.features.metering.data import layouts
 from smartgw.features.metering.data.layouts import Layout
-from smartgw.proxy.auth.api_keys import is_odd
-from smartgw.routing.access_policy import AppProtocol, AppTerms
+from smartgw.proxy.auth.api_keys import is_ambiguous_path
+from smartgw.routing.access_policy import AppProtocol, AccessPolicy
 from smartgw.routing.rules.routed import Routed
 
 
@@ -42,10 +42,10 @@ class CallFormat:
     layout: Layout
     caps: tuple[str, ...] = ()
     cap: str = ""
-    asks_usage: bool = False
+    requests_usage: bool = False
     input: str = "prompt_tokens"
     output: str = ""
-    more: tuple[str, ...] = ()
+    extra_inputs: tuple[str, ...] = ()
     cached: tuple[str, ...] = ()
     style: EventStyle = EventStyle.CHAT
     batch: tuple[str, ...] = ()
@@ -54,15 +54,15 @@ class CallFormat:
 
 
 _CACHED: Final = ("prompt_tokens_details", "cached_tokens")
-_CACHES: Final = ("cache_creation_input_tokens", "cache_read_input_tokens")
+_CACHE_TOKEN_FIELDS: Final = ("cache_creation_input_tokens", "cache_read_input_tokens")
 FORMATS: Final = {
-    f"/v1/{each.name}".encode(): each
-    for each in (
+    f"/v1/{call_format.name}".encode(): call_format
+    for call_format in (
         CallFormat(
             "chat/completions",
             layouts.CHAT,
             caps=("max_tokens", "max_completion_tokens"),
-            asks_usage=True,
+            requests_usage=True,
             output="completion_tokens",
             cached=_CACHED,
         ),
@@ -71,7 +71,7 @@ FORMATS: Final = {
             layouts.COMPLETIONS,
             caps=("max_tokens",),
             cap="max_tokens",
-            asks_usage=True,
+            requests_usage=True,
             output="completion_tokens",
             cached=_CACHED,
             batch=("prompt", "prompt_embeds"),
@@ -94,8 +94,8 @@ FORMATS: Final = {
             cap="max_tokens",
             input="input_tokens",
             output="output_tokens",
-            more=_CACHES,
-            cached=_CACHES[1:],
+            extra_inputs=_CACHE_TOKEN_FIELDS,
+            cached=_CACHE_TOKEN_FIELDS[1:],
             style=EventStyle.MESSAGES,
             allows_zero_cap=True,
         ),
@@ -109,7 +109,7 @@ FORMATS: Final = {
 """Formats by request path. All use POST."""
 
 TOKEN_COUNTS: Final = (b"/v1/messages/count_tokens", b"/v1/tokenize", b"/v1/detokenize")
-_UNIT: Final = {(b"GET", b"/v1/models"), *((b"POST", path) for path in TOKEN_COUNTS)}
+_SINGLE_UNIT_OPERATIONS: Final = {(b"GET", b"/v1/models"), *((b"POST", path) for path in TOKEN_COUNTS)}
 """Methods and paths that cost one unit."""
 LLM_PATHS: Final = (
     "GET /v1/models, /v1/models/{model}, /v1/responses/{id} and /v1/responses/{id}/input_items; "
@@ -130,7 +130,7 @@ _MODELS: Final = [b"", b"v2", b"models"]
 V2_PATHS: Final = "GET /v2 and all below; POST /v2/models/{model}[/versions/{version}]/infer"
 
 
-def find_operation(terms: AppTerms, method: bytes, target: bytes) -> CallFormat | int | None:
+def find_operation(terms: AccessPolicy, method: bytes, target: bytes) -> CallFormat | int | None:
     """Return the format of a token-based call, or the units that a fixed-price call costs.
 
     Returns None if the app does not support the operation.
@@ -141,13 +141,13 @@ def find_operation(terms: AppTerms, method: bytes, target: bytes) -> CallFormat 
     if method == b"HEAD":
         method = b"GET"
     if terms.llm is None:
-        return 1 if _is_of_v2(method, path) else None
+        return 1 if _is_v2_operation(method, path) else None
     if method == b"POST" and (known := FORMATS.get(path)) is not None:
         return known
-    if (method, path) in _UNIT or _has_id(method, path):
+    if (method, path) in _SINGLE_UNIT_OPERATIONS or _has_id(method, path):
         return 1
     name = b"%b %b" % (method, path)
-    return next((units for priced, units in terms.llm.paths if priced.encode() == name), None)
+    return next((units for priced_path, units in terms.llm.paths if priced_path.encode() == name), None)
 
 
 def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:
@@ -160,7 +160,7 @@ def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:
 
 
 def find_rewritten(
-    terms: AppTerms, method: bytes, target: bytes, requested: CallFormat | int
+    terms: AccessPolicy, method: bytes, target: bytes, requested: CallFormat | int
 ) -> CallFormat | int:
     """Return what a call is charged as when rules have changed its target (contract 14.10).
 
@@ -186,7 +186,7 @@ def takes_model(target: bytes) -> bool:
     return path in TOKEN_COUNTS or path.startswith((b"/v1/audio/", b"/v1/images/"))
 
 
-def model_in(terms: AppTerms, target: bytes) -> str | None:
+def model_in(terms: AccessPolicy, target: bytes) -> str | None:
     """Return the model that a path of the Open Inference Protocol names, or None."""
     parts = target.partition(b"?")[0].split(b"/", 4)
     if terms.protocol is not AppProtocol.V2 or parts[:3] != _MODELS or len(parts) < 4:
@@ -194,16 +194,16 @@ def model_in(terms: AppTerms, target: bytes) -> str | None:
     return unquote_to_bytes(parts[3]).decode(errors="replace")
 
 
-def paths_of(terms: AppTerms) -> str:
+def paths_of(terms: AccessPolicy) -> str:
     """Describe the operations that an app supports, for an error message."""
     if terms.llm is None:
         return V2_PATHS
-    return "; ".join((LLM_PATHS, *(named for named, _ in terms.llm.paths)))
+    return "; ".join((LLM_PATHS, *(path for path, _ in terms.llm.paths)))
 
 
-def _is_of_v2(method: bytes, path: bytes) -> bool:
+def _is_v2_operation(method: bytes, path: bytes) -> bool:
     """Return whether a request is an Open Inference Protocol operation."""
-    if is_odd(path):
+    if is_ambiguous_path(path):
         return False
     if method == b"GET":
         return path == b"/v2" or path.startswith(b"/v2/")
@@ -216,7 +216,7 @@ def _is_of_v2(method: bytes, path: bytes) -> bool:
 def _has_id(method: bytes, path: bytes) -> bool:
     """Return whether an `llm` operation addresses a single model or response by ID."""
     parts = path.split(b"/")
-    if len(parts) not in (4, 5) or parts[1] != b"v1" or not parts[3] or is_odd(path):
+    if len(parts) not in (4, 5) or parts[1] != b"v1" or not parts[3] or is_ambiguous_path(path):
         return False
     if len(parts) == 5:
         action = method, parts[4]

@@ -8,7 +8,7 @@ from smartgw.features.metering.data.operations import EventStyle
 
 Clock = Callable[[], float]
 
-_BATCH: Final = 8_192
+_SCAN_BATCH_BYTES: Final = 8_192
 """Bytes to buffer before scanning. A shorter response that reports usage is never scanned."""
 _MAX_KEY: Final = 64
 """Bytes to keep between scans, because they may be the start of a field name."""
@@ -69,7 +69,7 @@ class OutputCounter:
         if self.first_token_at is None and self._clock is not None and self._has_text(payload):
             self.first_token_at = self._clock()
         self._buffer.extend(payload)
-        if len(self._buffer) >= _BATCH:
+        if len(self._buffer) >= _SCAN_BATCH_BYTES:
             self._scan(final=False)
 
     def flush(self) -> None:

@@ -14,21 +14,21 @@ from smartgw.features.metering.data.layouts import (
     OUTPUT_MINIMUMS,
 )
 from smartgw.features.metering.data.operations import CallFormat
-from smartgw.routing.access_policy import CAPS, LlmTerms, TokenWeights
+from smartgw.routing.access_policy import OUTPUT_TOKEN_RANGE, LlmPolicy, TokenWeights
 
 ANSWERS: Final = range(1, 129)
 """The allowed number of completions per call."""
-_COMPLETION: Final = 16
+_DEFAULT_COMPLETION_TOKENS: Final = 16
 """Default output tokens that hosts use for `completions` without a cap."""
-_USEFUL_CAP: Final = 256
+_MIN_USEFUL_CAP: Final = 256
 """Below this cap, a call waits for its budget to refill instead of getting a shorter response."""
 _THOUSANDTHS: Final = 1_000
 _MAX_SHOWN: Final = 24
 _INPUT_TOKENS: Final = 3
 """Special tokens that an engine adds to each input of a batch."""
 _RANGES: Final = {
-    **dict.fromkeys(OUTPUT_LIMITS, CAPS),
-    **dict.fromkeys(OUTPUT_MINIMUMS, range(CAPS.stop)),
+    **dict.fromkeys(OUTPUT_LIMITS, OUTPUT_TOKEN_RANGE),
+    **dict.fromkeys(OUTPUT_MINIMUMS, range(OUTPUT_TOKEN_RANGE.stop)),
     **dict.fromkeys(ANSWER_COUNTS, ANSWERS),
 }
 """Valid values of the fields that decide the amount of output. Engines read -1 as unlimited."""
@@ -55,7 +55,7 @@ class CallPlan:
     cap: int | None
     reserved: int
     changes: Mapping[str, object] = field(default_factory=dict)
-    asks_cap: bool = False
+    adds_cap: bool = False
     hides_usage: bool = False
     answers: int = 1
     cap_field: str = ""
@@ -70,7 +70,7 @@ def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
     return max(1, -(-thousandths // _THOUSANDTHS))
 
 
-def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) -> CallPlan:
+def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | None) -> CallPlan:
     """Plan a call. `max_units` is the most that one call may reserve, or None if unlimited.
 
     A call that sets its own cap may need more than `max_units`. Raises BadCall.
@@ -83,7 +83,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
         prompt += _batch_overhead(call, body, terms, inputs)
     if terms.model is not None and body.value("model") != terms.model:
         changes["model"] = terms.model
-    hides = _asks_usage(call, body, changes)
+    hides = _request_stream_usage(call, body, changes)
     if not call.caps:
         return CallPlan(prompt, cap=None, reserved=cost(weights, prompt, 0, 0), changes=changes)
     caps: list[int] = []
@@ -92,7 +92,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
     per_input = 1
     for path, name, value in _output_fields(body):
         may_be_zero = call.allows_zero_cap and path in call.caps
-        number = _whole(path, value, range(CAPS.stop) if may_be_zero else _RANGES[name])
+        number = _require_integer(path, value, range(OUTPUT_TOKEN_RANGE.stop) if may_be_zero else _RANGES[name])
         if name in ANSWER_COUNTS:
             per_input = max(per_input, number)
         elif path in call.caps:
@@ -105,9 +105,9 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
         cap = max(*caps, other_limit)
     else:
         # Ollama reads a cap of 0 as unlimited, so that cap reserves the app's default output.
-        cap = _COMPLETION if call.name == "completions" and not caps else terms.output
-        if most is not None:
-            cap = _affordable(weights, prompt, answers, cap, most)
+        cap = _DEFAULT_COMPLETION_TOKENS if call.name == "completions" and not caps else terms.output
+        if max_units is not None:
+            cap = _affordable_cap(weights, prompt, answers, cap, max_units)
         cap = max(1, cap, other_limit)
     if not caps:
         cap_field = call.cap or terms.cap
@@ -118,7 +118,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmTerms, most: int | None) ->
         cap,
         reserved,
         changes,
-        asks_cap=not caps,
+        adds_cap=not caps,
         hides_usage=hides,
         answers=answers,
         cap_field=cap_field,
@@ -150,19 +150,19 @@ def fit_remaining(
     cap = planned.cap
     assert cap is not None
     if day is not None:
-        cap = _affordable(weights, planned.prompt, planned.answers, cap, day)
+        cap = _affordable_cap(weights, planned.prompt, planned.answers, cap, day)
     if minute is not None:
         # A bucket refills continuously. Without a minimum cap, a caller above its rate would get
         # responses of a few tokens and never see a 429.
-        lower = _affordable(weights, planned.prompt, planned.answers, cap, minute)
-        if lower >= max(planned.min_cap, min(_USEFUL_CAP, cap // 4)):
+        lower = _affordable_cap(weights, planned.prompt, planned.answers, cap, minute)
+        if lower >= max(planned.min_cap, min(_MIN_USEFUL_CAP, cap // 4)):
             cap = lower
     if cap < planned.min_cap or cap == planned.cap:
         return None
     return with_reserved_cap(planned, cap, weights)
 
 
-def _affordable(weights: TokenWeights, prompt: int, answers: int, cap: int, units: int) -> int:
+def _affordable_cap(weights: TokenWeights, prompt: int, answers: int, cap: int, units: int) -> int:
     """Return the highest cap up to `cap` that costs at most `units`. It may be 0 or less."""
     price = answers * weights.output
     if not price:
@@ -170,7 +170,7 @@ def _affordable(weights: TokenWeights, prompt: int, answers: int, cap: int, unit
     return min(cap, (units * _THOUSANDTHS - prompt * weights.input) // price)
 
 
-def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmTerms, inputs: int) -> int:
+def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmPolicy, inputs: int) -> int:
     """Return the tokens that repeat for each input, beyond the allowance for a template."""
     repeated = 0
     if body.entries(call.query) == 1:
@@ -187,34 +187,34 @@ def _output_fields(body: HeldBody) -> list[tuple[str, str, object]]:
             found.append((name, name, value))
         elif isinstance(value, dict):
             found += [(f"{name}/{key}", key, value[key]) for key in _RANGES if key in value]
-    return [each for each in found if each[2] is not None]
+    return [entry for entry in found if entry[2] is not None]
 
 
-def _asks_usage(call: CallFormat, body: HeldBody, changes: dict[str, object]) -> bool:
+def _request_stream_usage(call: CallFormat, body: HeldBody, changes: dict[str, object]) -> bool:
     """Request usage in a stream. Return True if the client had not requested it already."""
     streams, options = body.value("stream"), body.value("stream_options")
     if streams is not MISSING and streams is not None and type(streams) is not bool:
-        raise BadCall(f"`stream` must be true or false, but is {_described(streams)}", "/stream")
+        raise BadCall(f"`stream` must be true or false, but is {_describe_value(streams)}", "/stream")
     if options is MISSING or options is None:
         options = {}
     if not isinstance(options, dict):
-        text = f"`stream_options` must be an object, but is {_described(options)}"
+        text = f"`stream_options` must be an object, but is {_describe_value(options)}"
         raise BadCall(text, "/stream_options")
-    if not call.asks_usage or streams is not True or options.get("include_usage") is True:
+    if not call.requests_usage or streams is not True or options.get("include_usage") is True:
         return False
     changes["stream_options"] = {**options, "include_usage": True}
     return True
 
 
-def _whole(path: str, value: object, allowed: range) -> int:
+def _require_integer(path: str, value: object, allowed: range) -> int:
     """Return the value of the field at `path`. Raises BadCall unless it is an allowed integer."""
     if type(value) is not int or value not in allowed:
         text = f"`{path}` must be an integer between {allowed[0]} and {allowed[-1]:,}"
-        raise BadCall(f"{text}, but is {_described(value)}", f"/{path}")
+        raise BadCall(f"{text}, but is {_describe_value(value)}", f"/{path}")
     return value
 
 
-def _described(value: object) -> str:
+def _describe_value(value: object) -> str:
     """Describe a JSON value for an error. Text is not repeated, because errors are logged."""
     if isinstance(value, str):
         return "a string"

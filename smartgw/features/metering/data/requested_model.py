@@ -18,7 +18,7 @@ _MAX_HEAD: Final = 8_192
 """Maximum size of a part's headers in bytes."""
 _POINTER: Final = "/model"
 
-_UNCHANGED: Final = (b"7bit", b"8bit", b"binary")
+_IDENTITY_ENCODINGS: Final = (b"7bit", b"8bit", b"binary")
 """Transfer encodings that leave the content unchanged (RFC 2045 6.2)."""
 
 _OTHER_PARAMETERS = rb'(?:[ \t]*;[ \t]*[\w-]+=(?:[\w.+/-]+|"[\w.+/ -]*"))*'
@@ -42,15 +42,15 @@ _DISPOSITION = re.compile(rb"form-data((?:%b)*)[ \t]*\Z" % _PARAMETER, re.IGNORE
 def requested_model(call: HeldBody, content_type: bytes, default: str | None) -> str:
     """Return the model that a call names, or the default. Raises BadCall."""
     if not call.size:
-        return _checked(default)
+        return _validate_model(default)
     if is_form(content_type):
         return _model_of_form(b"".join(call.parts), content_type, default)
-    named = [name for name in call.names if name.lower() == "model"]
-    if not named:
-        return _checked(default)
-    if named != ["model"]:
+    matches = [name for name in call.names if name.lower() == "model"]
+    if not matches:
+        return _validate_model(default)
+    if matches != ["model"]:
         raise BadCall("`model` must appear once, in lowercase", _POINTER)
-    return _checked(call.value("model"))
+    return _validate_model(call.value("model"))
 
 
 def is_form(content_type: bytes) -> bool:
@@ -65,7 +65,7 @@ def with_model(call: HeldBody, model: str, *, add: bool) -> list[bytes]:
         add: whether to add the field if the body does not have it.
     """
     if not is_form(call.content_type):
-        return call.changed({"model": model}) if add or "model" in call.names else call.parts
+        return call.with_fields({"model": model}) if add or "model" in call.names else call.parts
     body = b"".join(call.parts)
     delimiter = _delimiter(call.content_type)
     for part in _parts(body, delimiter):
@@ -92,15 +92,15 @@ def _delimiter(content_type: bytes) -> bytes:
 
 def _model_of_form(body: bytes, content_type: bytes, default: str | None) -> str:
     parts = _parts(body, _delimiter(content_type))
-    named = [part for part in parts if part.name.lower() == b"model"]
-    if not named:
-        return _checked(default)
-    if len(named) > 1 or named[0].is_file or named[0].name != b"model":
+    matches = [part for part in parts if part.name.lower() == b"model"]
+    if not matches:
+        return _validate_model(default)
+    if len(matches) > 1 or matches[0].is_file or matches[0].name != b"model":
         raise BadCall("`model` must appear once, in lowercase, and not as a file", _POINTER)
-    return _checked(body[named[0].start : named[0].end].decode(errors="surrogateescape"))
+    return _validate_model(body[matches[0].start : matches[0].end].decode(errors="surrogateescape"))
 
 
-def _checked(name: object) -> str:
+def _validate_model(name: object) -> str:
     if name is None:
         raise BadCall("`model` is required", _POINTER)
     try:
@@ -121,36 +121,36 @@ class _Part(NamedTuple):
 def _parts(body: bytes, delimiter: bytes) -> Iterator[_Part]:
     """Yield the parts of a form (RFC 2046 5.1). `delimiter` may appear only between parts."""
     # Some clients write a line break before every delimiter, including the first.
-    at = 2 if body.startswith(b"\r\n") else 0
-    if not body.startswith(delimiter, at):
-        at = -1
+    offset = 2 if body.startswith(b"\r\n") else 0
+    if not body.startswith(delimiter, offset):
+        offset = -1
     for _ in range(MAX_PARTS):
-        if at < 0:
+        if offset < 0:
             break
-        start = at + len(delimiter)
+        start = offset + len(delimiter)
         if body[start : start + 7] in (b"--", b"--\n", b"--\r\n", b"--\r\n\r\n"):
             return
-        at = body.find(delimiter, start)
+        offset = body.find(delimiter, start)
         split = body.find(b"\r\n\r\n", start, start + _MAX_HEAD)
-        if not start < split <= at - 6 or not body.startswith(b"\r\n", start):
+        if not start < split <= offset - 6 or not body.startswith(b"\r\n", start):
             break
-        described = _described(body[start + 2 : split])
-        if described is None or body[at - 2 : at] != b"\r\n":
+        part_info = _parse_part_headers(body[start + 2 : split])
+        if part_info is None or body[offset - 2 : offset] != b"\r\n":
             break
-        yield _Part(*described, split + 4, at - 2)
+        yield _Part(*part_info, split + 4, offset - 2)
     raise BadCall("the multipart form is malformed")
 
 
-def _described(head: bytes) -> tuple[bytes, bool] | None:
+def _parse_part_headers(head: bytes) -> tuple[bytes, bool] | None:
     """Return a part's name and whether it is a file (RFC 7578 4.2), or None if ambiguous."""
     fields = [_FIELD.match(line) for line in head.split(b"\r\n")]
     values = {found[1].lower(): found[2] for found in fields if found is not None}
     found = _DISPOSITION.match(values.get(b"content-disposition", b""))
     if found is None or len(values) < len(fields):
         return None
-    if values.get(b"content-transfer-encoding", b"binary").rstrip().lower() not in _UNCHANGED:
+    if values.get(b"content-transfer-encoding", b"binary").rstrip().lower() not in _IDENTITY_ENCODINGS:
         return None
-    pairs = [(name.lower(), one or other) for name, one, other in _PARAMETERS.findall(found[1])]
+    pairs = [(name.lower(), quoted or unquoted) for name, quoted, unquoted in _PARAMETERS.findall(found[1])]
     parameters = dict(pairs)
     names = [name for name in parameters if name.startswith(b"name")]
     if len(parameters) < len(pairs) or names != [b"name"] or b"\\" in parameters[b"name"]:

@@ -119,7 +119,7 @@ class ResponseKeys:
             for _, secret in self._keys
         )
 
-    def knows(self, key_id: bytes) -> bool:
+    def has_key(self, key_id: bytes) -> bool:
         """Return whether this gateway has the key that an id names."""
         return any(known == key_id for known, _ in self._keys)
 
@@ -146,17 +146,17 @@ class _Document:
 
     def feed(self, data: bytes) -> bytes:
         output: list[bytes] = []
-        at = 0
-        while at < len(data):
+        offset = 0
+        while offset < len(data):
             if self._in_string:
-                at = self._read_string(data, at, output)
+                offset = self._read_string(data, offset, output)
                 continue
-            found = _STRUCTURE.search(data, at)
+            found = _STRUCTURE.search(data, offset)
             end = len(data) if found is None else found.end()
-            output.append(data[at:end])
-            at = end
+            output.append(data[offset:end])
+            offset = end
             if found is not None:
-                self._take(found[0])
+                self._consume(found[0])
         return b"".join(output)
 
     def flush(self) -> bytes:
@@ -165,7 +165,7 @@ class _Document:
         self._id = None
         return held
 
-    def _take(self, token: bytes) -> None:
+    def _consume(self, token: bytes) -> None:
         if token == b'"':
             self._in_string = True
             if self._expects_name:
@@ -187,14 +187,14 @@ class _Document:
             return self._name in (_IN_EVENT if self._is_event else _IN_RESPONSE)
         return self._depth == 2 and self._in_response and self._name in _IN_RESPONSE
 
-    def _read_string(self, data: bytes, at: int, output: list[bytes]) -> int:
+    def _read_string(self, data: bytes, offset: int, output: list[bytes]) -> int:
         """Read a string up to its end or the end of `data`. Return the position after that."""
-        found = _STRING.match(data, at + self._escaped)
+        found = _STRING.match(data, offset + self._escaped)
         assert found is not None
         end = found.end()
         closed = data[end : end + 1] == b'"'
         self._escaped = not closed and end < len(data)
-        text = data[at:end] if closed else data[at:]
+        text = data[offset:end] if closed else data[offset:]
         if self._id is None:
             output.append(text)
             if self._expects_name:
@@ -204,7 +204,7 @@ class _Document:
             if len(self._id) > MAX_UPSTREAM_ID:
                 output.append(self.flush())
             elif closed:
-                output.append(self._replaced(self.flush()))
+                output.append(self._replace_id(self.flush()))
         if not closed:
             return len(data)
         output.append(b'"')
@@ -212,7 +212,7 @@ class _Document:
         self._expects_name = False
         return end + 1
 
-    def _replaced(self, text: bytes) -> bytes:
+    def _replace_id(self, text: bytes) -> bytes:
         try:
             return self._replace(json.loads(b'"%b"' % text)).encode() if text else text
         except ValueError:

@@ -22,7 +22,7 @@ from smartgw.features.metering.data.response_ids import (
     tag_of,
 )
 from smartgw.proxy.router import Router
-from smartgw.proxy.sticky import token_of
+from smartgw.proxy.sticky import host_token
 from smartgw.routing.model_catalog import Catalog, Deployment
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value
@@ -74,10 +74,10 @@ def deployment_of(catalog: Catalog, model: str, home: Home) -> Deployment | Reas
     deployments = catalog.models.get(model)
     if deployments is None:
         return Reason.NO_UPSTREAM if model == home.model else Reason.MODEL_NOT_FOUND
-    candidates = [one for one in deployments if tag_of(one.app_id) == home.app]
-    for one in candidates:
-        if tag_of(one.deployment_id) == home.deployment:
-            return one
+    candidates = [deployment for deployment in deployments if tag_of(deployment.app_id) == home.app]
+    for deployment in candidates:
+        if tag_of(deployment.deployment_id) == home.deployment:
+            return deployment
     if model == home.model:
         return Reason.NO_UPSTREAM
     if not candidates:
@@ -118,11 +118,11 @@ class StoredResponses:
         view = self._router.view
         home = parsed.home
         is_local = home.cluster in (NO_CLUSTER, tag_of(view.own_id))
-        if not is_local and exchange.mark is None:
+        if not is_local and exchange.forward_token is None:
             stored.peer = next((name for name in view.peers if tag_of(name) == home.cluster), None)
         if stored.peer is None:
             if not self._keys.verify(_owner_of(exchange), parsed):
-                if is_local and not self._keys.knows(parsed.key_id):
+                if is_local and not self._keys.has_key(parsed.key_id):
                     exchange.detail = _UNKNOWN_KEY
                 return Reason.RESPONSE_NOT_FOUND
             if not is_local:
@@ -155,15 +155,15 @@ class StoredResponses:
             head.lines = [line for line in head.lines if line[:15].lower() != b"content-length:"]
 
     def _answering_host(self, exchange: Exchange) -> Home:
-        asked = exchange.asked
-        assert asked is not None
-        host = cast("HostPool", exchange.link)
+        vhost = exchange.target
+        assert vhost is not None
+        host = cast("HostPool", exchange.pool)
         deployed = exchange.deployed
         return Home(
-            cluster=NO_CLUSTER if asked.outside else tag_of(self._router.view.own_id),
-            app=tag_of(asked.app_id),
+            cluster=NO_CLUSTER if vhost.external else tag_of(self._router.view.own_id),
+            app=tag_of(vhost.app_id),
             deployment=tag_of("" if deployed is None else deployed.deployment_id),
-            host=token_of(asked.app_id, host.host_id, host.key),
+            host=host_token(vhost.app_id, host.host_id, host.key),
             model="" if deployed is None else deployed.model,
         )
 

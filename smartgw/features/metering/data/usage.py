@@ -6,29 +6,29 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.features.metering.data.event_stream import EventStream
-from smartgw.features.metering.data.member_reader import MemberReader
+from smartgw.features.metering.data.member_reader import JsonFieldReader
 from smartgw.features.metering.data.operations import CallFormat, EventStyle
 from smartgw.features.metering.data.output_counter import Clock, OutputCounter
 from smartgw.features.metering.data.plan import cost
-from smartgw.routing.access_policy import CAPS, TokenWeights
+from smartgw.routing.access_policy import OUTPUT_TOKEN_RANGE, TokenWeights
 
 _USAGE: Final = (b"usage",)
 _TYPE: Final = (b"type",)
 _CHOICES: Final = (b"choices",)
-_OF_MESSAGE: Final = (b"message", b"usage")
-_OF_RESPONSE: Final = (b"response", b"usage")
-_WANTED: Final = {
+_MESSAGE_USAGE: Final = (b"message", b"usage")
+_RESPONSE_USAGE: Final = (b"response", b"usage")
+_FIELDS_BY_STYLE: Final = {
     EventStyle.CHAT: frozenset((_USAGE, _CHOICES)),
-    EventStyle.MESSAGES: frozenset((_TYPE, _USAGE, _OF_MESSAGE)),
-    EventStyle.RESPONSES: frozenset((_TYPE, _OF_RESPONSE)),
+    EventStyle.MESSAGES: frozenset((_TYPE, _USAGE, _MESSAGE_USAGE)),
+    EventStyle.RESPONSES: frozenset((_TYPE, _RESPONSE_USAGE)),
 }
-_WORDS: Final = {
+_END_MARKERS: Final = {
     EventStyle.CHAT: (b"[DONE]",),
     EventStyle.MESSAGES: (b"message_stop",),
     EventStyle.RESPONSES: (b".completed", b".incomplete", b".failed"),
 }
 """Byte strings that identify the final event of a stream."""
-_ENDS: Final = frozenset((b"response.completed", b"response.incomplete", b"response.failed"))
+_FINAL_EVENT_TYPES: Final = frozenset((b"response.completed", b"response.incomplete", b"response.failed"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class TokenCounts:
     output: int
 
 
-class Settled:
+class Settlement:
     """The final cost of a call. `tokens` is None if the host reported no valid usage."""
 
     __slots__ = ("tokens", "units")
@@ -58,19 +58,19 @@ def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | No
     details: object = usage if call.cached else None
     for name in call.cached:
         details = details.get(name) if isinstance(details, Mapping) else None
-    needed = (prompt, usage.get(call.output) if call.output else 0)
-    others = (total, details, *(usage.get(name) for name in call.more))
-    counts = (*needed, *(0 if count is None else count for count in others))
-    known = [count for count in counts if type(count) is int and 0 <= count <= CAPS[-1]]
-    if len(known) < len(counts):
+    required = (prompt, usage.get(call.output) if call.output else 0)
+    optional = (total, details, *(usage.get(name) for name in call.extra_inputs))
+    counts = (*required, *(0 if count is None else count for count in optional))
+    valid_counts = [count for count in counts if type(count) is int and 0 <= count <= OUTPUT_TOKEN_RANGE[-1]]
+    if len(valid_counts) < len(counts):
         return None
-    first, output, whole, cached, *more = known
-    first += sum(more)
+    input_tokens, output, total_tokens, cached, *extra_inputs = valid_counts
+    input_tokens += sum(extra_inputs)
     # Some hosts exclude reasoning tokens from the output count.
-    output = max(output, whole - first)
-    if not first + output:
+    output = max(output, total_tokens - input_tokens)
+    if not input_tokens + output:
         return None
-    return TokenCounts(first, cached if cached <= first else 0, output)
+    return TokenCounts(input_tokens, cached if cached <= input_tokens else 0, output)
 
 
 class UsageReader:
@@ -93,7 +93,7 @@ class UsageReader:
             clock: used to time the first token of a stream.
         """
         self.ended = False
-        self.told = False
+        self.reported = False
         self.known: TokenCounts | None = None
         self.output = (
             OutputCounter(call.style, streamed=streamed, clock=clock) if call.output else None
@@ -102,13 +102,13 @@ class UsageReader:
         self._call = call
         self._merged: dict[str, object] = {}
         self._complete = False
-        self._members: MemberReader | None = None
+        self._fields: JsonFieldReader | None = None
         self._events: EventStream | None = None
         if streamed:
             style = call.style
-            self._events = EventStream(_WANTED[style], _WORDS[style], self._event, hides=hides)
+            self._events = EventStream(_FIELDS_BY_STYLE[style], _END_MARKERS[style], self._on_event, hides=hides)
         else:
-            self._members = MemberReader(frozenset((_USAGE,)))
+            self._fields = JsonFieldReader(frozenset((_USAGE,)))
 
     @property
     def tokens(self) -> TokenCounts | None:
@@ -121,26 +121,26 @@ class UsageReader:
             self.output.feed(payload)
         if self._events is not None:
             return self._events.feed(payload)
-        assert self._members is not None
-        self._members.feed(payload)
+        assert self._fields is not None
+        self._fields.feed(payload)
         return payload
 
     def finish(self) -> bytes:
         """Handle the end of the body, and return the remaining bytes to forward."""
         if self._events is not None:
             return self._events.finish()
-        assert self._members is not None
-        if self._members.whole:
-            self._take(_value(self._members.found.get(_USAGE)))
+        assert self._fields is not None
+        if self._fields.is_complete:
+            self._record_usage(_parse_value(self._fields.found.get(_USAGE)))
         return b""
 
-    def _event(self, data: bytes, found: Mapping[tuple[bytes, ...], bytes]) -> bool:
+    def _on_event(self, data: bytes, found: Mapping[tuple[bytes, ...], bytes]) -> bool:
         """Process an event whose data starts with `data`. Return whether it contains only usage."""
         style = self._call.style
         if style is EventStyle.CHAT:
             self.ended = self.ended or data == b"[DONE]"
-            usage = _value(found.get(_USAGE))
-            self._take(usage)
+            usage = _parse_value(found.get(_USAGE))
+            self._record_usage(usage)
             choices = found.get(_CHOICES, b"[]").translate(None, b" \t\r\n")
             return isinstance(usage, dict) and choices in (b"[]", b"null")
         kind = found.get(_TYPE, b"").strip(b'"')
@@ -148,10 +148,10 @@ class UsageReader:
             self.ended = self.ended or kind == b"message_stop"
             if kind in (b"message_start", b"message_delta"):
                 last = kind == b"message_delta"
-                self._merge(_value(found.get(_USAGE if last else _OF_MESSAGE)), last=last)
-        elif kind in _ENDS:
+                self._merge(_parse_value(found.get(_USAGE if last else _MESSAGE_USAGE)), last=last)
+        elif kind in _FINAL_EVENT_TYPES:
             self.ended = True
-            self._take(_value(found.get(_OF_RESPONSE)))
+            self._record_usage(_parse_value(found.get(_RESPONSE_USAGE)))
         return False
 
     def _merge(self, usage: object, *, last: bool) -> None:
@@ -159,21 +159,21 @@ class UsageReader:
         if isinstance(usage, dict):
             new = {name: value for name, value in usage.items() if value is not None}
             call = self._call
-            counted = (call.input, call.output, *call.more, "total_tokens")
+            counted = (call.input, call.output, *call.extra_inputs, "total_tokens")
             self._merged |= {name: new[name] for name in counted if name in new}
             self._complete = self._complete or (last and bool(new))
-            self._take(self._merged)
+            self._record_usage(self._merged)
             self._valid = self._valid and self._complete
 
-    def _take(self, usage: object) -> None:
+    def _record_usage(self, usage: object) -> None:
         if isinstance(usage, dict):
             tokens = tokens_of(self._call, usage)
             self._valid = tokens is not None
             self.known = tokens or self.known
-        self.told = self.told or usage is not None
+        self.reported = self.reported or usage is not None
 
 
-def _value(text: bytes | None) -> object:
+def _parse_value(text: bytes | None) -> object:
     """Parse a field's JSON value. Return None if it is missing or invalid."""
     if not text:
         return None
@@ -190,10 +190,10 @@ def settle(
     reserved: int,
     status: int,
     *,
-    whole: bool,
+    complete: bool,
     prompt: int = 0,
     answers: int = 1,
-) -> Settled:
+) -> Settlement:
     """Return the final cost of a call that reached a host.
 
     Args:
@@ -204,21 +204,21 @@ def settle(
         answers: the number of completions that the call requested.
     """
     output = None if usage is None else usage.output
-    tokens = usage.tokens if usage is not None and (whole or usage.ended) else None
+    tokens = usage.tokens if usage is not None and (complete or usage.ended) else None
     if tokens is not None:
         if answers > 1 and output is not None:
             # llama.cpp reports the usage of only one of several completions.
             output.flush()
             tokens = TokenCounts(tokens.input, tokens.cached, max(tokens.output, output.pieces))
-        return Settled(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
-    if whole and (400 <= status < 500 or status == 503) and not (usage and usage.told):
+        return Settlement(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
+    if complete and (400 <= status < 500 or status == 503) and not (usage and usage.reported):
         # The host has refused the call.
-        return Settled(1)
+        return Settlement(1)
     if usage is None:
-        return Settled(reserved)
+        return Settlement(reserved)
     known = usage.known or TokenCounts(prompt, 0, 0)
-    passed = known.output
+    output_tokens = known.output
     if output is not None:
         output.flush()
-        passed = max(passed, output.tokens)
-    return Settled(max(reserved, cost(weights, known.input, known.cached, passed)))
+        output_tokens = max(output_tokens, output.tokens)
+    return Settlement(max(reserved, cost(weights, known.input, known.cached, output_tokens)))

@@ -13,13 +13,13 @@ from smartgw.transport.exchange import Exchange
 
 PROBED_GATEWAY: Final = Topic[ProbedGateway]("probed gateway", Stage.AFTER_APPS)
 """The data for answering probes. It includes a generation, so it is published after the apps."""
-_OF_PROXIES: Final = {
+_PROXY_HEADERS: Final = {
     b"via": headers.VIA,
     b"forwarded": headers.FORWARDED,
     b"x-forwarded-for": headers.FORWARDED_FOR,
 }
 """Proxy headers that the parser removes from the raw header lines."""
-_SENT: Final = frozenset((b"host", b"user-agent", b"connection"))
+_PROBE_HEADERS: Final = frozenset((b"host", b"user-agent", b"connection"))
 """The headers that a probe sends."""
 
 
@@ -35,12 +35,12 @@ def install(plane: LocalDataPlane) -> None:
 def answer_probe(gateway: ProbedGateway, exchange: Exchange) -> bytes | None:
     """Return the response body, or None if the request does not carry a valid nonce."""
     request = exchange.request
-    before, _, nonce = request.target.decode("latin-1").partition(PATH)
-    if before or not gateway.awaits(nonce, time.time()):
+    prefix, _, nonce = request.target.decode("latin-1").partition(PATH)
+    if prefix or not gateway.accepts(nonce, time.time()):
         return None
-    names = {line.partition(b":")[0].lower() for line in request.lines} - _SENT
-    names |= {name for name, kind in _OF_PROXIES.items() if kind in request.noted}
-    told = {
+    names = {line.partition(b":")[0].lower() for line in request.lines} - _PROBE_HEADERS
+    names |= {name for name, kind in _PROXY_HEADERS.items() if kind in request.captured}
+    body = {
         "nonce": nonce,
         "gateway": gateway.name,
         "generation": gateway.generation,
@@ -48,4 +48,4 @@ def answer_probe(gateway: ProbedGateway, exchange: Exchange) -> bytes | None:
         "served": exchange.vhost is not None,
         "trusted": exchange.downstream.client_address.trusted,
     }
-    return json.dumps(told).encode()
+    return json.dumps(body).encode()

@@ -11,10 +11,10 @@ from typing import Final
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
 
 PATH: Final = "/.well-known/smartgw/edge/"
-CHANCE_BYTES: Final = 16
+NONCE_RANDOM_BYTES: Final = 16
 _CONTEXT: Final = b"smartgw/probe/v1"
-_END_BYTES: Final = 5
-_SIGNED: Final = _END_BYTES + CHANCE_BYTES
+_EXPIRY_BYTES: Final = 5
+_SIGNED_BYTES: Final = _EXPIRY_BYTES + NONCE_RANDOM_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,28 +26,28 @@ class ProbedGateway:
     nonces: frozenset[str]
     keys: tuple[PublicKey, ...]
 
-    def awaits(self, nonce: str, now: float) -> bool:
+    def accepts(self, nonce: str, now: float) -> bool:
         """Return whether a nonce is unexpired and known or signed. `now` is in Unix seconds."""
-        return now < end_of(nonce) and (nonce in self.nonces or _is_signed(nonce, self.keys))
+        return now < nonce_expiry(nonce) and (nonce in self.nonces or _is_signed(nonce, self.keys))
 
 
-def make_nonce(end: float, chance: bytes, identity: Identity | None) -> str:
+def make_nonce(expires_at: float, random_bytes: bytes, identity: Identity | None) -> str:
     """Return a nonce that is valid until `expires_at`, in Unix seconds."""
-    data = int(end).to_bytes(_END_BYTES, "big") + chance
+    data = int(expires_at).to_bytes(_EXPIRY_BYTES, "big") + random_bytes
     return (data if identity is None else data + identity.sign(_CONTEXT, data)).hex()
 
 
-def end_of(nonce: str) -> int:
+def nonce_expiry(nonce: str) -> int:
     """Return a nonce's expiry time, or 0 if the nonce is malformed."""
     try:
-        return int.from_bytes(bytes.fromhex(nonce)[:_END_BYTES], "big")
+        return int.from_bytes(bytes.fromhex(nonce)[:_EXPIRY_BYTES], "big")
     except ValueError:
         return 0
 
 
 def _is_signed(nonce: str, keys: Iterable[PublicKey]) -> bool:
-    whole = bytes.fromhex(nonce)
-    data, signature = whole[:_SIGNED], whole[_SIGNED:]
+    raw = bytes.fromhex(nonce)
+    data, signature = raw[:_SIGNED_BYTES], raw[_SIGNED_BYTES:]
     return len(signature) == SIGNATURE_BYTES and any(
         key.verify(_CONTEXT, data, signature) for key in keys
     )

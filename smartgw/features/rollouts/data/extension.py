@@ -6,36 +6,36 @@ from typing import TYPE_CHECKING, Final
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import DeferredTopic, Stage
-from smartgw.routing.canary import Trial
+from smartgw.routing.canary import Canary
 
 if TYPE_CHECKING:
-    from smartgw.features.rollouts.data.split import TrialTable
+    from smartgw.features.rollouts.data.split import CanaryTable
 
-TRIALS: Final = DeferredTopic[Sequence[Trial]]("trials", Stage.AFTER_APPS)
+CANARIES: Final = DeferredTopic[Sequence[Canary]]("trials", Stage.AFTER_APPS)
 """The rollouts in progress."""
 
 
 def install(plane: LocalDataPlane) -> None:
-    """Subscribe to `TRIALS`."""
+    """Subscribe to `CANARIES`."""
     routes, filters = plane.routes, plane.proxy.filters
     executor = BackgroundExecutor()
-    tables: dict[str, TrialTable] = {}
+    tables: dict[str, CanaryTable] = {}
 
-    async def update(trials: Sequence[Trial]) -> None:
+    async def update(canaries: Sequence[Canary]) -> None:
         nonlocal tables
-        if not trials and not tables:
+        if not canaries and not tables:
             return
         # Imported late, because most gateways never see a rollout.
-        from smartgw.features.rollouts.data.split import SideChooser, TrialTable
+        from smartgw.features.rollouts.data.split import VariantChooser, CanaryTable
 
         tables = {
-            trial.rollout_id: await executor.run(
-                TrialTable, trial, routes.table, tables.get(trial.rollout_id), routes.vault
+            canary.rollout_id: await executor.run(
+                CanaryTable, canary, routes.table, tables.get(canary.rollout_id), routes.encryptor
             )
-            for trial in trials
+            for canary in canaries
         }
-        chooser = SideChooser(list(tables.values()), routes.table, filters, plane.log.count_side)
-        filters.side_of = chooser.choose if tables else None
-        routes.urls.set_variants({rollout_id: one.apps for rollout_id, one in tables.items()})
+        chooser = VariantChooser(list(tables.values()), routes.table, filters, plane.log.count_variant)
+        filters.select_variant = chooser.choose if tables else None
+        routes.urls.set_variants({rollout_id: table.apps for rollout_id, table in tables.items()})
 
-    plane.handlers.subscribe(TRIALS, update)
+    plane.handlers.subscribe(CANARIES, update)

@@ -8,148 +8,148 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from smartgw.base.errors import Reason
-from smartgw.base.telemetry.traffic_counts import SideKey
-from smartgw.base.vault import Vault
+from smartgw.base.telemetry.traffic_counts import VariantKey
+from smartgw.base.vault import Encryptor
 from smartgw.features.rollouts.data.traffic import MISROUTED, has_new_rules
 from smartgw.proxy import edge, upstreams
-from smartgw.proxy.app_rules import platform_plugins, ruled
+from smartgw.proxy.app_rules import platform_plugins, with_compiled_rules
 from smartgw.proxy.filters import Filters
-from smartgw.routing.access_policy import OPEN
-from smartgw.routing.canary import RolloutSide, Trial
+from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.canary import RolloutVariant, Canary
 from smartgw.routing.policy import AppPolicy, AppState
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.table import AppUpdate, RoutingTable
 from smartgw.transport.exchange import Exchange
 
 
-class TrialTable:
+class CanaryTable:
     """The routing table for one rollout. Create it in a thread, because it parses all rules.
 
     `before` is the rollout's previous table, whose parsed rules are reused.
     """
 
     def __init__(
-        self, trial: Trial, table: RoutingTable, before: "TrialTable | None", vault: Vault | None
+        self, canary: Canary, table: RoutingTable, before: "CanaryTable | None", vault: Encryptor | None
     ) -> None:
         self._vault = vault
-        self.trial = trial
-        self.platform = () if trial.platform is None else platform_plugins(trial.platform, vault)
-        self._rules = {app.app_id: (app.rules, app.secrets) for app in trial.apps}
+        self.canary = canary
+        self.platform = () if canary.platform is None else platform_plugins(canary.platform, vault)
+        self._rules = {app.app_id: (app.rules, app.secrets) for app in canary.apps}
         self.apps: dict[str, AppUpdate] = {
-            app.app_id: ruled(app, vault) if before is None else before.ruled(app)
-            for app in trial.apps
+            app.app_id: with_compiled_rules(app, vault) if before is None else before.with_parsed_rules(app)
+            for app in canary.apps
         }
         self._table = table
-        self._made: tuple[Snapshot, Snapshot] | None = None
+        self._cached: tuple[Snapshot, Snapshot] | None = None
 
-    def ruled(self, app: AppUpdate) -> AppUpdate:
+    def with_parsed_rules(self, app: AppUpdate) -> AppUpdate:
         """Return an app with its parsed rules in its policy, reusing unchanged rules."""
         if app.rules is None or (app.rules, app.secrets) != self._rules.get(app.app_id):
-            return ruled(app, self._vault)
+            return with_compiled_rules(app, self._vault)
         policy = replace(app.policy, rules=self.apps[app.app_id].policy.rules)
         return replace(app, policy=policy, rules=None)
 
-    def has_facts_of(self, vhost: VirtualHost) -> bool:
+    def has_same_access(self, vhost: VirtualHost) -> bool:
         """Return False if an app's state or access changed after this table was built (16.3)."""
         app = self.apps.get(vhost.app_id)
         if app is not None:
-            return _facts(app.policy) == _facts(vhost.policy)
+            return _access_settings(app.policy) == _access_settings(vhost.policy)
         # A deleted app is open to everyone while hosts announce it.
-        left = self.snapshot().app(vhost.app_id)
-        return left is None or _facts(left.policy) == _facts(vhost.policy)
+        remaining = self.snapshot().app(vhost.app_id)
+        return remaining is None or _access_settings(remaining.policy) == _access_settings(vhost.policy)
 
     def snapshot(self) -> Snapshot:
         """Return the current routing table with the rollout's change applied."""
         base = self._table.snapshot
-        if self._made is None or self._made[0] is not base:
-            self._made = base, self._table.variant(self.apps.values(), self.trial.gone)
-        return self._made[1]
+        if self._cached is None or self._cached[0] is not base:
+            self._cached = base, self._table.variant(self.apps.values(), self.canary.deleted)
+        return self._cached[1]
 
 
-class SideChooser:
+class VariantChooser:
     """Chooses each request's variant. `count` receives its key and whether the request failed."""
 
     def __init__(
         self,
-        trials: Sequence[TrialTable],
+        canaries: Sequence[CanaryTable],
         table: RoutingTable,
         filters: Filters,
-        count: Callable[[SideKey, bool], None],
+        count: Callable[[VariantKey, bool], None],
     ) -> None:
         self._table = table
         self._filters = filters
         self._count = count
-        self._by_app = {app_id: one for one in trials for app_id in (*one.apps, *one.trial.gone)}
+        self._by_app = {app_id: entry for entry in canaries for app_id in (*entry.apps, *entry.canary.deleted)}
         self._by_name = {
-            name: one
-            for one in trials
-            for app in one.apps.values()
+            name: entry
+            for entry in canaries
+            for app in entry.apps.values()
             for name in (app.label, *app.hostnames)
         }
-        self._for_all = next((one for one in trials if one.trial.platform is not None), None)
+        self._platform_canary = next((entry for entry in canaries if entry.canary.platform is not None), None)
 
-    def choose(self, exchange: Exchange) -> RolloutSide | None:
+    def choose(self, exchange: Exchange) -> RolloutVariant | None:
         """Return a request's variant, or None if no rollout affects it."""
-        if exchange.mark is not None:
-            return self._of_forward(exchange.mark.app_id)
-        self._filters.understand(exchange)
-        vhost = _asked(exchange, self._old())
+        if exchange.forward_token is not None:
+            return self._choose_for_forwarded(exchange.forward_token.app_id)
+        self._filters.normalize_hostname(exchange)
+        vhost = _requested_app(exchange, self._base_snapshot())
         # The new rules may give a suspended app's name to another app.
         suspended = vhost is not None and vhost.policy.state is AppState.SUSPENDED
-        own = self._claiming(exchange.hostname)
+        app_canary = self._table_for_hostname(exchange.hostname)
         if vhost is not None:
-            own = own or self._by_app.get(vhost.app_id)
-        elif own is not None and own.trial.share:
-            vhost = _asked(exchange, own.snapshot())
-        trials = {one for one in (own, self._for_all) if one is not None}
-        if vhost is None or not trials:
+            app_canary = app_canary or self._by_app.get(vhost.app_id)
+        elif app_canary is not None and app_canary.canary.share:
+            vhost = _requested_app(exchange, app_canary.snapshot())
+        canaries = {entry for entry in (app_canary, self._platform_canary) if entry is not None}
+        if vhost is None or not canaries:
             return None
-        caller, cookie = self._filters.callers.presume(exchange.request), None
+        caller, cookie = self._filters.callers.claimed_consumer_id(exchange.request), None
         if caller is None:
             # Use the old `sticky` setting, so that the identity is stable across variants and
             # waves.
-            caller, cookie = upstreams.known_as(exchange, vhost)
-        table, platform, keys = self._old, self._filters.platform, []
-        for one in trials:
-            new = has_new_rules(one.trial.rollout_id, caller, one.trial.share)
-            keys.append((one.trial.rollout_id, one.trial.step, new))
-            if new and one is own and not suspended and one.has_facts_of(vhost):
-                table = one.snapshot
-            if new and one is self._for_all:
-                platform = one.platform
-        return RolloutSide(table, platform, cookie, keys, self._ended)
+            caller, cookie = upstreams.split_identity(exchange, vhost)
+        table, platform, keys = self._base_snapshot, self._filters.platform, []
+        for entry in canaries:
+            new = has_new_rules(entry.canary.rollout_id, caller, entry.canary.share)
+            keys.append((entry.canary.rollout_id, entry.canary.step, new))
+            if new and entry is app_canary and not suspended and entry.has_same_access(vhost):
+                table = entry.snapshot
+            if new and entry is self._platform_canary:
+                platform = entry.platform
+        return RolloutVariant(table, platform, cookie, keys, self._count_response)
 
-    def _of_forward(self, app_id: str) -> RolloutSide | None:
+    def _choose_for_forwarded(self, app_id: str) -> RolloutVariant | None:
         """Handle a forwarded request, which needs the canary table only if its app is
         new (15.2).
         """
-        own = self._by_app.get(app_id)
-        if own is None or self._old().app(app_id) is not None:
+        app_canary = self._by_app.get(app_id)
+        if app_canary is None or self._base_snapshot().app(app_id) is not None:
             return None
-        return RolloutSide(table=own.snapshot, platform=(), cookie=None, keys=(), count=self._ended)
+        return RolloutVariant(table=app_canary.snapshot, platform=(), cookie=None, keys=(), count=self._count_response)
 
-    def _claiming(self, hostname: bytes) -> TrialTable | None:
+    def _table_for_hostname(self, hostname: bytes) -> CanaryTable | None:
         label, _, base = hostname.partition(b".")
-        return self._by_name.get(label if base in self._old().bases else hostname)
+        return self._by_name.get(label if base in self._base_snapshot().bases else hostname)
 
-    def _old(self) -> Snapshot:
+    def _base_snapshot(self) -> Snapshot:
         return self._table.snapshot
 
-    def _ended(self, keys: Sequence[SideKey], status: int, reason: Reason | None) -> None:
+    def _count_response(self, keys: Sequence[VariantKey], status: int, reason: Reason | None) -> None:
         for key in keys:
             self._count(key, status >= 500 or reason in MISROUTED)
 
 
-def _facts(policy: AppPolicy) -> tuple[object, ...]:
-    terms = policy.terms or OPEN
-    return policy.state, terms.anyone, terms.keys, terms.sessions, terms.issuers, terms.internal
+def _access_settings(policy: AppPolicy) -> tuple[object, ...]:
+    access = policy.access or OPEN_ACCESS
+    return policy.state, access.anyone, access.keys, access.sessions, access.issuers, access.internal
 
 
-def _asked(exchange: Exchange, snapshot: Snapshot) -> VirtualHost | None:
+def _requested_app(exchange: Exchange, snapshot: Snapshot) -> VirtualHost | None:
     """Return the app that a request resolves to in a snapshot, or None."""
     client, hostname = exchange.downstream.client_address, exchange.hostname
-    named = snapshot.lookup_inside(hostname) if client.inside else snapshot.lookup(hostname)
+    vhost = snapshot.lookup_internal(hostname) if client.private else snapshot.lookup(hostname)
     if client.edge is None:
-        return named
-    scoped = edge.scoped(exchange.request, named, snapshot)
+        return vhost
+    scoped = edge.resolve_edge_request(exchange.request, vhost, snapshot)
     return None if scoped is None else scoped[0]

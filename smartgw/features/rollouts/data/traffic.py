@@ -11,10 +11,10 @@ MISROUTED: Final = frozenset(
     (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED, Reason.AMBIGUOUS_PATH)
 )
 """Errors below 500 that count as failures, because bad rules cause them."""
-_POINT: Final = Fraction(1, 100)
+_PERCENTAGE_POINT: Final = Fraction(1, 100)
 
 
-class SideCount(NamedTuple):
+class VariantCount(NamedTuple):
     """The total and failed requests under one version of the rules."""
 
     requests: int = 0
@@ -26,9 +26,9 @@ class SideCount(NamedTuple):
         return Fraction(self.wrong, self.requests or 1)
 
 
-def total(counts: Iterable[SideCount]) -> SideCount:
+def total(counts: Iterable[VariantCount]) -> VariantCount:
     """Return the sum of counts."""
-    return SideCount(*map(sum, zip(*counts, strict=True)))
+    return VariantCount(*map(sum, zip(*counts, strict=True)))
 
 
 def has_new_rules(rollout_id: str, caller: str, share: int) -> bool:
@@ -37,6 +37,6 @@ def has_new_rules(rollout_id: str, caller: str, share: int) -> bool:
     return int.from_bytes(sha256(text).digest()[:4], "big") * 100 >> 32 < share
 
 
-def is_worse(new: SideCount, old: SideCount) -> bool:
+def is_worse(new: VariantCount, old: VariantCount) -> bool:
     """Return whether the error rate more than doubled and rose by over one percentage point."""
-    return new.share > 2 * old.share and new.share > old.share + _POINT
+    return new.share > 2 * old.share and new.share > old.share + _PERCENTAGE_POINT

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY, WHERE, action, connect, print_list, segment
+from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, action, connect, print_list, segment
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument
@@ -19,7 +19,7 @@ EXAMPLES = f"""\
 rules of the tenant's apps refer to a secret by name, for example as "Bearer secret:stripe" in a
 request header set by the headers plugin.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw secrets set stripe --tenant acme
   pass show stripe | smartgw secrets set stripe
@@ -33,11 +33,11 @@ _PATH: Final = "/api/v3/secrets"
 def _list(args: argparse.Namespace) -> int:
     """List the secrets, re-encrypting each one first if requested."""
     api = connect(args)
-    found = api.list_all(_PATH, "secrets")
-    for one in found["secrets"] if args.action == "reencrypt" else ():
-        query = _query(one["tenant"], platform=one["tenant"] is None)
-        one.update(api.post(f"{_PATH}/{one['name']}/reencrypt?{query}"))
-    return print_list(args, found, _table(found["secrets"]))
+    result = api.list_all(_PATH, "secrets")
+    for secret in result["secrets"] if args.action == "reencrypt" else ():
+        query = _query(secret["tenant"], platform=secret["tenant"] is None)
+        secret.update(api.post(f"{_PATH}/{secret['name']}/reencrypt?{query}"))
+    return print_list(args, result, _table(result["secrets"]))
 
 
 def _path(args: argparse.Namespace) -> str:
@@ -54,9 +54,9 @@ def _set(args: argparse.Namespace) -> int:
     value = getpass.getpass("value: ") if sys.stdin.isatty() else sys.stdin.read().rstrip("\r\n")
     if not value:
         raise CommandError("the value is empty; enter it at the prompt or pipe it to stdin")
-    found = api.put(_path(args), {"value": value})
-    users = "the plugins for all apps" if args.platform else f"apps of tenant {found['tenant']}"
-    return print_result(args, found, [f"stored; {users} can use secret:{args.name}"])
+    result = api.put(_path(args), {"value": value})
+    users = "the plugins for all apps" if args.platform else f"apps of tenant {result['tenant']}"
+    return print_result(args, result, [f"stored; {users} can use secret:{args.name}"])
 
 
 def _query(tenant: str | None, *, platform: bool) -> str:
@@ -65,11 +65,11 @@ def _query(tenant: str | None, *, platform: bool) -> str:
 
 def _table(secrets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
-        (one["name"], one["tenant"] or "(platform)", one["encryption_key_id"], one["updated_at"])
-        for one in secrets
+        (secret["name"], secret["tenant"] or "(platform)", secret["encryption_key_id"], secret["updated_at"])
+        for secret in secrets
     ]
-    nothing = "no secrets; to add one, run: smartgw secrets set NAME"
-    return listing(("SECRET", "TENANT", "KEY ID", "CHANGED"), rows, nothing)
+    empty_message = "no secrets; to add one, run: smartgw secrets set NAME"
+    return listing(("SECRET", "TENANT", "KEY ID", "CHANGED"), rows, empty_message)
 
 
 _SECRET = (
@@ -91,7 +91,7 @@ _SECRET = (
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     actions={
         "list": action("list secret names", run=_list),
         "set": action("create a secret or replace its value", *_SECRET, run=_set),

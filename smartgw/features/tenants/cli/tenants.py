@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from smartgw.cli.client import (
-    GATEWAY,
-    WHERE,
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
     ApiClient,
     action,
     connect,
@@ -15,7 +15,7 @@ from smartgw.cli.client import (
 )
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, print_result
-from smartgw.cli.parser import Command, argument, between
+from smartgw.cli.parser import Command, argument, int_in_range
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 
 EXAMPLES = f"""\
@@ -24,7 +24,7 @@ a token for the tenant. Every tenant starts with the default quotas, and lowerin
 only later writes. A tenant's token can add unverified hostnames only if --hostnames allows them,
 and Python plugins only if --plugins includes python.
 
-{WHERE}
+{GATEWAY_SELECTION_HELP}
 examples:
   smartgw tenants set acme --apps 10 --routes 50 --plugins headers,rate_limit
   smartgw tenants set acme --networks 10.20.0.0/16
@@ -35,12 +35,12 @@ examples:
 """
 
 _PATH: Final = "/api/v3/tenants"
-_MEMBERS: Final = ("apps", "routes", "hostnames", "plugins", "networks")
+_LIMIT_FIELDS: Final = ("apps", "routes", "hostnames", "plugins", "networks")
 
 
 def _list(args: argparse.Namespace) -> int:
-    found = connect(args).list_all(_PATH, "tenants")
-    return print_list(args, found, _table(found["tenants"]))
+    result = connect(args).list_all(_PATH, "tenants")
+    return print_list(args, result, _table(result["tenants"]))
 
 
 def _remove(args: argparse.Namespace) -> int:
@@ -49,8 +49,8 @@ def _remove(args: argparse.Namespace) -> int:
 
 
 def _quotas(args: argparse.Namespace) -> int:
-    found = connect(args).get(f"{_PATH}/{segment(args.tenant)}/quotas")
-    return print_result(args, found, _quota_table(found["quotas"]))
+    result = connect(args).get(f"{_PATH}/{segment(args.tenant)}/quotas")
+    return print_result(args, result, _quota_table(result["quotas"]))
 
 
 def run(args: argparse.Namespace) -> int:
@@ -61,55 +61,55 @@ def run(args: argparse.Namespace) -> int:
     def change(before: Mapping[str, Any]) -> dict[str, Any]:
         if not before and args.action != "set":
             quotas = ApiClient(api.responder).get(f"{path}/quotas")["quotas"]
-            if not any(one["usage"] for one in quotas if one["name"] == Quota.STORED_BYTES):
+            if not any(quota["usage"] for quota in quotas if quota["name"] == Quota.STORED_BYTES):
                 # A typo must not look like a successful suspension.
                 raise CommandError(
                     f'Tenant "{args.tenant}" has no apps or other records. Check the spelling, or '
                     f"register the tenant first with: smartgw tenants set {args.tenant}"
                 )
-        return _changed(args, before)
+        return _updated_tenant(args, before)
 
-    found = api.result(api.update(path, change, create=True))
+    result = api.result(api.update(path, change, create=True))
     lines = {
-        "set": _table([found]),
+        "set": _table([result]),
         "suspend": [f'Tenant "{args.tenant}" is suspended: its apps return 503.'],
         "resume": [f'Tenant "{args.tenant}" is active.'],
     }
-    return print_result(args, found, lines[args.action])
+    return print_result(args, result, lines[args.action])
 
 
-def _changed(args: argparse.Namespace, before: Mapping[str, Any]) -> dict[str, Any]:
-    wanted = {name: getattr(args, name, before.get(name)) for name in _MEMBERS}
-    wanted["networks"] = wanted["networks"] or []
+def _updated_tenant(args: argparse.Namespace, before: Mapping[str, Any]) -> dict[str, Any]:
+    body = {name: getattr(args, name, before.get(name)) for name in _LIMIT_FIELDS}
+    body["networks"] = body["networks"] or []
     quotas = {**before.get("quotas", {}), **dict(getattr(args, "quota", None) or ())}
-    wanted["apps"] = quotas.pop("apps", wanted["apps"])
-    wanted["quotas"] = {name: limit for name, limit in quotas.items() if limit is not None}
+    body["apps"] = quotas.pop("apps", body["apps"])
+    body["quotas"] = {name: limit for name, limit in quotas.items() if limit is not None}
     if args.action != "set":
-        wanted["suspended"] = args.action == "suspend"
-    return wanted
+        body["suspended"] = args.action == "suspend"
+    return body
 
 
 def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
         (
-            one["tenant"] + (" (suspended)" if one.get("suspended") else ""),
-            "default" if one["apps"] is None else str(one["apps"]),
-            _shown(one["routes"]),
-            "default" if one["hostnames"] is None else str(one["hostnames"]),
-            "default" if one["plugins"] is None else _shown(one["plugins"]),
-            _shown(one["networks"]),
-            ", ".join(f"{name}={limit}" for name, limit in one["quotas"].items()) or "default",
+            tenant["tenant"] + (" (suspended)" if tenant.get("suspended") else ""),
+            "default" if tenant["apps"] is None else str(tenant["apps"]),
+            _format_limit(tenant["routes"]),
+            "default" if tenant["hostnames"] is None else str(tenant["hostnames"]),
+            "default" if tenant["plugins"] is None else _format_limit(tenant["plugins"]),
+            _format_limit(tenant["networks"]),
+            ", ".join(f"{name}={limit}" for name, limit in tenant["quotas"].items()) or "default",
         )
-        for one in tenants
+        for tenant in tenants
     ]
-    nothing = "All tenants have the default quotas. See: smartgw tenants show TENANT"
+    empty_message = "All tenants have the default quotas. See: smartgw tenants show TENANT"
     return listing(
-        ("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS", "NETWORKS", "QUOTAS"), rows, nothing
+        ("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS", "NETWORKS", "QUOTAS"), rows, empty_message
     )
 
 
 def _quota_table(quotas: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    rows = [(one["name"], f"{one['usage']:,}", f"{one['limit']:,}", _status(one)) for one in quotas]
+    rows = [(quota["name"], f"{quota['usage']:,}", f"{quota['limit']:,}", _status(quota)) for quota in quotas]
     return listing(("QUOTA", "USAGE", "LIMIT", "STATUS"), rows, "no quotas")
 
 
@@ -119,18 +119,18 @@ def _status(quota: Mapping[str, Any]) -> str:
     return "at limit" if quota["usage"] == quota["limit"] else "ok"
 
 
-def _shown(bound: int | list[str] | None) -> str:
+def _format_limit(bound: int | list[str] | None) -> str:
     if isinstance(bound, list):
         return ", ".join(bound) or "none"
     return "any" if bound is None else str(bound)
 
 
 def _number_or_any(text: str) -> int | None:
-    return None if text == "any" else between(0, 1_000_000)(text)
+    return None if text == "any" else int_in_range(0, 1_000_000)(text)
 
 
 def _number_or_default(text: str) -> int | None:
-    return None if text == "default" else between(0, 1_000_000)(text)
+    return None if text == "default" else int_in_range(0, 1_000_000)(text)
 
 
 def _apps(text: str) -> int | None:
@@ -143,7 +143,7 @@ def _quota(text: str) -> tuple[str, int | None]:
         raise argparse.ArgumentTypeError(
             f"must be NAME=N, where NAME is one of {', '.join(QUOTAS)}"
         )
-    return name, None if limit == "default" else between(0, MAX_QUOTA)(limit)
+    return name, None if limit == "default" else int_in_range(0, MAX_QUOTA)(limit)
 
 
 def _names(text: str) -> list[str] | None:
@@ -157,12 +157,12 @@ def _networks(text: str) -> list[str]:
 
 
 _TENANT = argument("tenant", metavar="TENANT", help="tenant ID")
-_KEPT: Final = {"default": argparse.SUPPRESS}
+_OMIT_IF_UNSET: Final = {"default": argparse.SUPPRESS}
 
 
 COMMAND = Command(
     epilog=EXAMPLES,
-    arguments=GATEWAY,
+    arguments=GATEWAY_OPTIONS,
     run=run,
     actions={
         "list": action("list tenants that have custom limits or were suspended", run=_list),
@@ -175,14 +175,14 @@ COMMAND = Command(
                 metavar="N",
                 type=_apps,
                 help="maximum number of apps, or `default`",
-                **_KEPT,
+                **_OMIT_IF_UNSET,
             ),
             argument(
                 "--routes",
                 metavar="N",
                 type=_number_or_any,
                 help="maximum routes per app, or `any`",
-                **_KEPT,
+                **_OMIT_IF_UNSET,
             ),
             argument(
                 "--hostnames",
@@ -192,7 +192,7 @@ COMMAND = Command(
                     "maximum unverified hostnames per app, or `default` (only operators can add "
                     "them)"
                 ),
-                **_KEPT,
+                **_OMIT_IF_UNSET,
             ),
             argument(
                 "--quota",
@@ -211,14 +211,14 @@ COMMAND = Command(
                 help=(
                     "allowed plugins, `none`, or `default` (all, but only operators can add python)"
                 ),
-                **_KEPT,
+                **_OMIT_IF_UNSET,
             ),
             argument(
                 "--networks",
                 metavar="CIDR,CIDR",
                 type=_networks,
                 help="private networks that the tenant's upstream URLs may reach, or `none`",
-                **_KEPT,
+                **_OMIT_IF_UNSET,
             ),
         ),
         "suspend": action("stop serving a tenant's apps and reject its changes", _TENANT),

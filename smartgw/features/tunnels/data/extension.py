@@ -7,9 +7,9 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
-from smartgw.base.client_ip import caller_of, ip_of
+from smartgw.base.client_ip import client_ip_key, parse_client_ip
 from smartgw.base.errors import Reason
-from smartgw.base.fair_share import may_have_more
+from smartgw.base.fair_share import can_acquire_share
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.features.tunnels.settings import TunnelsConfig
@@ -23,61 +23,61 @@ from smartgw.routing.tunnels import (
     PING_SECONDS,
     TUNNEL,
     AdmittedTunnel,
-    AskedOpening,
+    HandshakeRequest,
     EndedTunnel,
-    OpeningNonce,
+    HandshakeNonce,
     RefusedTunnel,
-    TunnelPlace,
+    TunnelReplica,
 )
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import response_names
 from smartgw_hosts.http.heads import HTTP_2
 from smartgw_hosts.protocol.identity import PublicKey, encode64
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.opening import (
     APP_URL_HEADER,
     NONCE_BYTES,
     PROTOCOL,
-    STATUS,
+    HANDSHAKE_STATUS,
     Greeting,
-    OpeningFault,
-    OpeningRefused,
-    opening_length,
-    read_opening,
+    HandshakeReason,
+    HandshakeRefused,
+    handshake_length,
+    read_handshake,
 )
-from smartgw_hosts.tunnel.windows import Windows
+from smartgw_hosts.tunnel.windows import WindowBudget
 
 if TYPE_CHECKING:
     from smartgw.transport.upstream.tunnel_pool import TunnelClient
 
-PLACES: Final = Topic[Sequence[TunnelPlace]]("tunnel places", Stage.IMMEDIATE)
+REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIATE)
 """The processes that need tunnels."""
 HANDOVER_BEGAN: Final = Event[None]("tunnel handover began")
 """Requests should wait longer for each host's first tunnel."""
-ADMIT: Final = Call[AskedOpening, AdmittedTunnel | RefusedTunnel]("admit tunnel")
+ADMIT: Final = Call[HandshakeRequest, AdmittedTunnel | RefusedTunnel]("admit tunnel")
 ENDED: Final = Event[EndedTunnel]("tunnel ended")
 ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips")
 """A process's `place_id`, and the round trips of its tunnels in seconds, by their number."""
 
-_MAX_OPENINGS: Final = 256
+_MAX_HANDSHAKES: Final = 256
 """Maximum number of concurrent handshakes per process (13.12)."""
-_ASIDE_INTERVAL: Final = 0.25
+_ACCEPT_PAUSE_INTERVAL: Final = 0.25
 """Minimum interval between accept pauses, which unauthenticated clients can also trigger."""
-_LOOK_SECONDS: Final = 0.005
+_INITIAL_POLL_DELAY: Final = 0.005
 """Initial delay when polling for a complete handshake message. It doubles after each poll."""
 
 
-class _Accepted:
+class _AcceptedConnection:
     """Adapts the connection of an accepted handshake for use by its tunnel."""
 
     def __init__(
         self, tunnels: "Tunnels", downstream: Http1Downstream, number: int, app_url: str
     ) -> None:
         self.bounds = tunnels.bounds
-        self.deadlines = tunnels.pools.deadlines
+        self.checker = tunnels.pools.checker
         self.handler = tunnels.pools.handler
-        self.keep = PING_SECONDS
+        self.idle_timeout = PING_SECONDS
         self.loop = tunnels.pools.loop
         self.names = tunnels.names
         self.tunnel: TunnelClient | None = None
@@ -94,17 +94,17 @@ class _Accepted:
         counters.upstream_connections_total += 1
         url = self._app_url.encode()
         headers = b"%b: %b\r\n" % (APP_URL_HEADER, url) if url else b""
-        return self._downstream.give_away(protocol, PROTOCOL, headers)
+        return self._downstream.hand_off(protocol, PROTOCOL, headers)
 
-    def dismissed(self) -> None:
+    def transport_closed(self) -> None:
         """Record that the tunnel has closed."""
         counters, tunnel = self.handler.counters, self.tunnel
         self.tunnel = None  # break the reference cycle, so that unsent data is freed immediately
         counters.tunnels -= 1
         counters.upstream_connections -= 1
-        how = TunnelEnd.LOST if tunnel is None else tunnel.end
-        counters.tunnels_closed[how] += 1
-        self._tunnels.ended(self._number, how)
+        reason = TunnelEnd.LOST if tunnel is None else tunnel.end
+        counters.tunnels_closed[reason] += 1
+        self._tunnels.ended(self._number, reason)
 
 
 def install(plane: LocalDataPlane) -> None:
@@ -121,19 +121,19 @@ class Tunnels(Extension):
         self.pools = plane.pools
         self._plane = plane
         self._proxy = plane.proxy
-        self._place_id = plane.process.place_id
+        self._replica_id = plane.process.place_id
         self._control = plane.control
-        self._aside_at = 0.0
-        self._windows = Windows()
-        self._opening: set[asyncio.Task[None]] = set()
+        self._next_pause_at = 0.0
+        self._windows = WindowBudget()
+        self._handshakes: set[asyncio.Task[None]] = set()
         self._tunnels: dict[int, TunnelClient] = {}
         self._count = 0
-        self._measuring: asyncio.TimerHandle | None = None
+        self._rtt_timer: asyncio.TimerHandle | None = None
         self._keys: Sequence[PublicKey] = ()
-        self._set_places(())
+        self._set_replicas(())
         self.configure(plane.settings)
         plane.proxy.open_tunnel = self.open
-        plane.handlers.subscribe(PLACES, self._set_places)
+        plane.handlers.subscribe(REPLICAS, self._set_replicas)
         plane.handlers.subscribe(CLUSTERS, self._set_keys)
         plane.handlers.subscribe(HANDOVER_BEGAN, self._expect_hosts)
 
@@ -144,34 +144,34 @@ class Tunnels(Extension):
     def _expect_hosts(self, _: None) -> None:
         self.pools.tunnels_due = self.pools.loop.time() + HANDOVER_SECONDS
 
-    def _set_places(self, places: Sequence[TunnelPlace]) -> None:
+    def _set_replicas(self, replicas: Sequence[TunnelReplica]) -> None:
         """Send the list of replicas and the cluster's keys to all hosts."""
-        self._places = places
+        self._replicas = replicas
         listed = [
-            {"id": one.place_id, "url": one.url} if one.url else {"id": one.place_id}
-            for one in places
-            if one.place_id
+            {"id": replica.place_id, "url": replica.url} if replica.url else {"id": replica.place_id}
+            for replica in replicas
+            if replica.place_id
         ]
-        message: dict[str, object] = {"place": self._place_id, "places": listed}
-        if unknown := [one.url for one in places if not one.place_id]:
+        message: dict[str, object] = {"place": self._replica_id, "places": listed}
+        if unknown := [replica.url for replica in replicas if not replica.place_id]:
             message["search"] = [url for url in unknown if url]
         if self._keys:
             message["keys"] = [key.text for key in self._keys]
         self._announcement = json.dumps(message).encode()
         for tunnel in list(self._tunnels.values()):
-            tunnel.tell(self._announcement)
+            tunnel.send_replicas(self._announcement)
 
     def _set_keys(self, view: ClusterView) -> None:
         """Send the cluster's keys in the directory to all hosts if they have changed (13.4)."""
         if view.own_keys != self._keys:
             self._keys = view.own_keys
-            self._set_places(self._places)
+            self._set_replicas(self._replicas)
 
     async def stop(self) -> None:
         """Cancel pending handshakes and close all tunnels gracefully."""
-        if self._measuring is not None:
-            self._measuring.cancel()
-        await end(*self._opening)
+        if self._rtt_timer is not None:
+            self._rtt_timer.cancel()
+        await cancel_and_wait(*self._handshakes)
         for tunnel in list(self._tunnels.values()):
             tunnel.finish(TunnelEnd.DRAINED)
 
@@ -188,69 +188,69 @@ class Tunnels(Extension):
         elif request.method == b"GET":
             self._greet(exchange, downstream)
         else:
-            caller, opening = caller_of(exchange.client), self._opening
-            held = [task.get_name() for task in opening].count(caller)
-            if not may_have_more(_MAX_OPENINGS, len(opening), held):
+            caller, handshakes = client_ip_key(exchange.client), self._handshakes
+            held = [task.get_name() for task in handshakes].count(caller)
+            if not can_acquire_share(_MAX_HANDSHAKES, len(handshakes), held):
                 self._refuse(
-                    exchange, OpeningFault.OVERLOADED, "too many handshakes are in progress"
+                    exchange, HandshakeReason.OVERLOADED, "too many handshakes are in progress"
                 )
                 return
-            task = self.pools.loop.create_task(self._take(exchange, downstream), name=caller)
-            opening.add(task)
-            task.add_done_callback(opening.discard)
+            task = self.pools.loop.create_task(self._complete_handshake(exchange, downstream), name=caller)
+            handshakes.add(task)
+            task.add_done_callback(handshakes.discard)
 
     def _greet(self, exchange: Exchange, downstream: Http1Downstream) -> None:
         nonce = encode64(os.urandom(NONCE_BYTES))
-        downstream.nonce = OpeningNonce(nonce, time.monotonic())
+        downstream.nonce = HandshakeNonce(nonce, time.monotonic())
         now = self.pools.loop.time()
-        if now >= self._aside_at:
+        if now >= self._next_pause_at:
             # The host needs a tunnel to every worker, but the kernel may keep choosing the same
             # one.
-            self._aside_at = now + _ASIDE_INTERVAL
-            self._plane.listeners.server.step_aside()
-        body = Greeting(self._plane.settings.cluster, self._place_id, nonce).encode()
-        self._answer(exchange, 200, [], body, close=False)
+            self._next_pause_at = now + _ACCEPT_PAUSE_INTERVAL
+            self._plane.listeners.server.pause_accepting()
+        body = Greeting(self._plane.settings.cluster, self._replica_id, nonce).encode()
+        self._respond(exchange, 200, [], body, close=False)
 
-    async def _take(self, exchange: Exchange, downstream: Http1Downstream) -> None:
-        nonce, pause = cast("OpeningNonce | None", downstream.nonce), _LOOK_SECONDS
+    async def _complete_handshake(self, exchange: Exchange, downstream: Http1Downstream) -> None:
+        nonce, pause = cast("HandshakeNonce | None", downstream.nonce), _INITIAL_POLL_DELAY
         downstream.nonce = None
         try:
-            length = opening_length(exchange.request)
-            while not (exchange.request_done or exchange.over):
+            length = handshake_length(exchange.request)
+            while not (exchange.request_done or exchange.ended):
                 if pause > NONCE_SECONDS:
-                    raise OpeningRefused(
-                        OpeningFault.BAD_NONCE, "the handshake message arrived too late"
+                    raise HandshakeRefused(
+                        HandshakeReason.BAD_NONCE, "the handshake message arrived too late"
                     )
                 await asyncio.sleep(pause)
                 pause *= 2
             # Yield once, so that any bytes following the message have been parsed.
             await asyncio.sleep(0)
-            if exchange.over:
+            if exchange.ended:
                 return
-            data = b"".join(exchange.pending or ()) + downstream.following
-            opening = read_opening(data, length)
-        except OpeningRefused as refused:
-            self._refuse(exchange, refused.fault, refused.detail)
+            data = b"".join(exchange.pending or ()) + downstream.pipelined
+            handshake = read_handshake(data, length)
+        except HandshakeRefused as rejection:
+            self._refuse(exchange, rejection.reason, rejection.detail)
             return
         self._count += 1
         number, client = self._count, exchange.client
-        asked = AskedOpening(
-            place_id=self._place_id,
+        pending = HandshakeRequest(
+            place_id=self._replica_id,
             number=number,
-            opening=opening,
+            opening=handshake,
             nonce=nonce,
             client=client,
             local=_is_local(client),
-            capacity=self.pools.most,
+            capacity=self.pools.max_connections,
         )
-        answer = await self._control.call(ADMIT, asked)
+        answer = await self._control.call(ADMIT, pending)
         if isinstance(answer, RefusedTunnel):
-            if not exchange.over:
+            if not exchange.ended:
                 self._refuse(exchange, answer.fault, answer.detail, answer.wait)
-        elif exchange.over or downstream.following:
+        elif exchange.ended or downstream.pipelined:
             # The host has disconnected or violated the protocol.
-            self._control.notify(ENDED, EndedTunnel(self._place_id, number, TunnelEnd.LOST))
-            self._proxy.give_up(exchange, Reason.BAD_REQUEST)
+            self._control.notify(ENDED, EndedTunnel(self._replica_id, number, TunnelEnd.LOST))
+            self._proxy.fail(exchange, Reason.BAD_REQUEST)
         else:
             self._admit(exchange, downstream, number, answer)
 
@@ -260,51 +260,51 @@ class Tunnels(Extension):
         # Imported lazily, because most gateways have no tunneled hosts.
         from smartgw.transport.upstream.tunnel_pool import TunnelClient, TunnelPool
 
-        pool = self.pools.link(
+        pool = self.pools.pool_for(
             HostEntry(admitted.host_id, TUNNEL, admitted.key, admitted.weight, http2=admitted.http2)
         )
         assert isinstance(pool, TunnelPool)
-        accepted = _Accepted(self, downstream, number, admitted.app_url)
+        accepted = _AcceptedConnection(self, downstream, number, admitted.app_url)
         tunnel = TunnelClient(
-            opened=accepted,
+            connection=accepted,
             owner=pool,
             admitted=admitted,
             windows=self._windows,
-            places=self._announcement,
-            most=self._max_streams,
+            replicas=self._announcement,
+            max_requests=self._max_streams,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
         pool.add(tunnel)
-        if self._measuring is None:
-            self._measure()
+        if self._rtt_timer is None:
+            self._report_round_trips()
         exchange.status = 101
         self._proxy.settle(exchange)
 
-    def _measure(self) -> None:
+    def _report_round_trips(self) -> None:
         """Report tunnel round-trip times to the control process for as long as tunnels are open."""
-        self._measuring = None
+        self._rtt_timer = None
         if self._tunnels:
-            self._measuring = self.pools.loop.call_later(PING_SECONDS, self._measure)
+            self._rtt_timer = self.pools.loop.call_later(PING_SECONDS, self._report_round_trips)
             found = {number: tunnel.round_trip for number, tunnel in self._tunnels.items()}
-            self._control.notify(ROUND_TRIPS, (self._place_id, found))
+            self._control.notify(ROUND_TRIPS, (self._replica_id, found))
 
-    def ended(self, number: int, how: TunnelEnd) -> None:
+    def ended(self, number: int, reason: TunnelEnd) -> None:
         """Forget a tunnel that has closed."""
         self._tunnels.pop(number, None)
-        self._control.notify(ENDED, EndedTunnel(self._place_id, number, how))
-        self.pools.freed()
+        self._control.notify(ENDED, EndedTunnel(self._replica_id, number, reason))
+        self.pools.assign_free_slots()
 
     # ---- responses ----
 
     def _refuse(
-        self, exchange: Exchange, fault: OpeningFault, detail: str, wait: float = 0.0
+        self, exchange: Exchange, reason: HandshakeReason, detail: str, wait: float = 0.0
     ) -> None:
         """Reject a handshake with the standard gateway error format (3.10)."""
-        self._proxy.counters.tunnel_handshakes_rejected[fault] += 1
-        status, seconds = STATUS[fault], int(-(-wait // 1))
+        self._proxy.counters.tunnel_handshakes_rejected[reason] += 1
+        status, seconds = HANDSHAKE_STATUS[reason], int(-(-wait // 1))
         error: dict[str, object] = {
             "status": status,
-            "reason": fault.value,
+            "reason": reason.value,
             "message": "The gateway rejected this tunnel.",
             "detail": detail,
             "request_id": exchange.request_id.decode(),
@@ -314,9 +314,9 @@ class Tunnels(Extension):
             error["retry_after"] = seconds = max(1, seconds)
             lines.append(b"Retry-After: %d" % seconds)
         body = json.dumps({"error": error}).encode() + b"\n"
-        self._answer(exchange, status, lines, body, close=True)
+        self._respond(exchange, status, lines, body, close=True)
 
-    def _answer(
+    def _respond(
         self, exchange: Exchange, status: int, lines: list[bytes], body: bytes, *, close: bool
     ) -> None:
         lines = [
@@ -329,5 +329,5 @@ class Tunnels(Extension):
 
 
 def _is_local(client: str) -> bool:
-    ip = ip_of(client)
+    ip = parse_client_ip(client)
     return ip is not None and ip.is_loopback

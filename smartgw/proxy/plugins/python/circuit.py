@@ -3,8 +3,8 @@
 from collections import deque
 from typing import Final
 
-FAILURES: Final = 5
-SECONDS: Final = 10.0
+MAX_FAILURES: Final = 5
+CIRCUIT_SECONDS: Final = 10.0
 """`MAX_FAILURES` failures within this period open the circuit for the same period."""
 
 
@@ -12,19 +12,19 @@ class Circuit:
     """The recent failures of one plugin. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._failures: deque[float] = deque(maxlen=FAILURES)
+        self._failures: deque[float] = deque(maxlen=MAX_FAILURES)
         self._open_until = 0.0
 
     def is_open(self, now: float) -> bool:
         """Return whether calls to the plugin are currently suspended."""
         return now < self._open_until
 
-    def failed(self, now: float) -> bool:
+    def record_failure(self, now: float) -> bool:
         """Record a failure and return whether it opened the circuit."""
         failures = self._failures
         failures.append(now)
-        if len(failures) < FAILURES or now - failures[0] > SECONDS:
+        if len(failures) < MAX_FAILURES or now - failures[0] > CIRCUIT_SECONDS:
             return False
         failures.clear()
-        self._open_until = now + SECONDS
+        self._open_until = now + CIRCUIT_SECONDS
         return True

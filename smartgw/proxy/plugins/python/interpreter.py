@@ -170,18 +170,18 @@ def main(path: str, seconds: float, memory: int) -> None:
     results = os.dup(1)
     os.dup2(2, 1)  # keep the plugin's prints out of the result stream
 
-    def late(number: int, frame: FrameType | None) -> None:
+    def on_timeout(number: int, frame: FrameType | None) -> None:
         raise TookTooLongError(f"it took more than {seconds} s")
 
-    signal.signal(signal.SIGALRM, late)
+    signal.signal(signal.SIGALRM, on_timeout)
 
-    def tell(result: str) -> None:
+    def write_result(result: str) -> None:
         data = result.encode() + b"\n"
         while data:
             data = data[os.write(results, data) :]
 
     plugin = load(path)
-    tell(json.dumps([name for name in HOOKS if callable(getattr(plugin, name, None))]))
+    write_result(json.dumps([name for name in HOOKS if callable(getattr(plugin, name, None))]))
     buffer = b""
     while data := os.read(0, 1 << 18):
         *lines, buffer = (buffer + data).split(b"\n")
@@ -196,9 +196,9 @@ def main(path: str, seconds: float, memory: int) -> None:
                 sys.excepthook(type(error), error, error.__traceback__)
                 result = json.dumps({"failed": type(error).__name__})
                 if isinstance(error, MemoryError):
-                    tell(result)
+                    write_result(result)
                     return
-            tell(result)
+            write_result(result)
 
 
 if __name__ == "__main__":

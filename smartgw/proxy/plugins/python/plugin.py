@@ -11,11 +11,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.errors import Reason
-from smartgw.base.header_names import ours_in_requests, ours_in_responses
-from smartgw.proxy.plugins.headers import FieldChanges, change_request, change_response
-from smartgw.proxy.plugins.plugin import Ask, Outcome, Plugin, PluginForm, PluginRefusal
+from smartgw.base.header_names import is_managed_request_header, is_managed_response_header
+from smartgw.proxy.plugins.headers import HeaderChanges, change_request, change_response
+from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings, PluginRefusal
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
-from smartgw_hosts.http.syntax import LINE_BYTES, is_token, name_as_read
+from smartgw_hosts.http.syntax import LINE_BYTES, is_token, normalize_header_name
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
@@ -26,7 +26,7 @@ _MAX_TARGET: Final = 8_192
 _STATUSES: Final = range(200, 600)
 
 
-class CallPython(Ask):
+class CallPython(PluginOperation):
     """Calls a hook in a plugin file.
 
     The result is the JSON object from the process, `{}` if the file does not define the hook, or
@@ -42,12 +42,12 @@ class CallPython(Ask):
 FAILED: Final = "failed"
 
 
-def _revealed(value: object, settings: PluginForm) -> object:
+def _resolve_secrets(value: object, settings: PluginSettings) -> object:
     if isinstance(value, Mapping):
-        return {name: _revealed(member, settings) for name, member in value.items()}
+        return {name: _resolve_secrets(item, settings) for name, item in value.items()}
     if isinstance(value, list):
-        return [_revealed(member, settings) for member in value]
-    return settings.revealed(value) if isinstance(value, str) else value
+        return [_resolve_secrets(item, settings) for item in value]
+    return settings.resolve_secret(value) if isinstance(value, str) else value
 
 
 class PythonPlugin(Plugin):
@@ -61,28 +61,28 @@ class PythonPlugin(Plugin):
 
     guard = True
     rewrites = True
-    responds = True
+    handles_responses = True
 
-    def __init__(self, settings: PluginForm) -> None:
+    def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self.file = settings.text("file", 100)
         if self.file and not FILE.match(self.file):
             settings.refuse(
                 "file", "must be the name of a .py file in plugins.dir, including the extension"
             )
-        own = settings.value("settings")
-        if own is not None and not isinstance(own, Mapping):
+        user_settings = settings.value("settings")
+        if user_settings is not None and not isinstance(user_settings, Mapping):
             settings.refuse("settings", "must be an object")
-        self._settings = _revealed(own or {}, settings)
+        self._settings = _resolve_secrets(user_settings or {}, settings)
         on_failure = settings.text("on_failure", 10, "refuse")
         if on_failure not in ("refuse", "pass"):
             settings.refuse("on_failure", 'must be "refuse" or "pass"')
-        self._passes = on_failure == "pass"
+        self._fail_open = on_failure == "pass"
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         return self._call("before_request", exchange, routed, response=None)
 
-    def told(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def copied(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if not isinstance(result, dict):
             return self._failure("failed")
         try:
@@ -91,7 +91,7 @@ class PythonPlugin(Plugin):
             if result.get("target") is not None:
                 routed.target = _target(result["target"])
             if result.get("changes"):
-                changes = _changes(result["changes"], ours_in_requests)
+                changes = _changes(result["changes"], is_managed_request_header)
                 change_request(exchange, routed, changes)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             return self._failure(f"returned an invalid result: {error}")
@@ -99,13 +99,13 @@ class PythonPlugin(Plugin):
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
-    ) -> Ask | None:
+    ) -> PluginOperation | None:
         if response.reason is Reason.PLUGIN_FAILED or response.status < 200:
             return None
         error = response.reason is not None and response.body is not None
         return self._call("error" if error else "response", exchange, routed, response)
 
-    def responded(
+    def resume_response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse, result: object
     ) -> PluginRefusal | None:
         if not isinstance(result, dict):
@@ -113,7 +113,7 @@ class PythonPlugin(Plugin):
             return None if response.reason is not None else self._failure("failed")
         try:
             if result.get("changes"):
-                changes = _changes(result["changes"], ours_in_responses)
+                changes = _changes(result["changes"], is_managed_response_header)
                 change_response(routed, response, changes)
             if result.get("body") is not None and response.reason is not None:
                 response.body = _bytes(result["body"])
@@ -124,15 +124,15 @@ class PythonPlugin(Plugin):
 
     def _call(
         self, hook: str, exchange: "Exchange", routed: Routed, response: PluginResponse | None
-    ) -> Ask:
+    ) -> PluginOperation:
         return CallPython(self.file, hook, partial(self._encode, hook, exchange, routed, response))
 
     def _encode(
         self, hook: str, exchange: "Exchange", routed: Routed, response: PluginResponse | None
     ) -> bytes:
-        request, found = exchange.request, routed.found
+        request, match = exchange.request, routed.found
         target = request.target if routed.target is None else routed.target
-        variables = {} if found is None else found.variables
+        variables = {} if match is None else match.variables
         address = exchange.downstream.client_address
         call = {
             "hook": hook,
@@ -142,7 +142,7 @@ class PythonPlugin(Plugin):
             "hostname": _text(exchange.hostname),
             "scheme": _text(address.caller_scheme(request)),
             "client": exchange.client,
-            "route": None if found is None else found.route.name,
+            "route": None if match is None else match.route.name,
             "variables": {name: _text(value) for name, value in variables.items()},
             "settings": self._settings,
         }
@@ -155,16 +155,16 @@ class PythonPlugin(Plugin):
             }
         return json.dumps(call).encode()
 
-    def _failure(self, what: str) -> PluginRefusal | None:
+    def _failure(self, problem: str) -> PluginRefusal | None:
         """Return the error for the client, or None if `on_failure` is `"pass"`."""
-        return None if self._passes else PluginRefusal(Reason.PLUGIN_FAILED, f"{self.file} {what}")
+        return None if self._fail_open else PluginRefusal(Reason.PLUGIN_FAILED, f"{self.file} {problem}")
 
 
 def _answer(result: dict[str, Any]) -> PluginAnswer:
     status = result["status"]
     if not isinstance(status, int) or status not in _STATUSES:
         raise ValueError("the status must be an integer from 200 to 599")
-    changes = _changes(result["fields"], ours_in_responses)
+    changes = _changes(result["fields"], is_managed_response_header)
     body = _bytes(result["text"])
     lines = changes.apply([b"Content-Type: text/plain; charset=utf-8"] if body else [])
     return PluginAnswer(status, tuple(lines), body)
@@ -177,20 +177,20 @@ def _target(text: str) -> bytes:
     return target
 
 
-def _changes(fields: dict[str, str | None], ours: Callable[[bytes], bool]) -> FieldChanges:
+def _changes(headers: dict[str, str | None], is_reserved: Callable[[bytes], bool]) -> HeaderChanges:
     """Convert a plugin's header edits, in which None removes a header."""
     names, added = [], []
-    for name, value in fields.items():
-        field = name.encode(errors="replace")
-        if not is_token(field) or ours(field):
+    for name, value in headers.items():
+        encoded_name = name.encode(errors="replace")
+        if not is_token(encoded_name) or is_reserved(encoded_name):
             raise ValueError(f"{name!a} cannot be changed")
-        names.append(name_as_read(field))
+        names.append(normalize_header_name(encoded_name))
         if value is not None:
-            line = b"%b: %b" % (field, _bytes(value).strip(b" \t"))
+            line = b"%b: %b" % (encoded_name, _bytes(value).strip(b" \t"))
             if line.translate(None, LINE_BYTES):
                 raise ValueError(f"{name!a} has a control character")
             added.append(line)
-    return FieldChanges(frozenset(names), [], added)
+    return HeaderChanges(frozenset(names), [], added)
 
 
 def _text(data: bytes) -> str:

@@ -11,28 +11,28 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
 from smartgw.proxy.plugins import python as python_package
-from smartgw.proxy.plugins.python.circuit import SECONDS, Circuit
+from smartgw.proxy.plugins.python.circuit import CIRCUIT_SECONDS, Circuit
 from smartgw.proxy.plugins.python.plugin import FAILED, CallPython
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
-_START_SECONDS: Final = 10.0
+_START_TIMEOUT: Final = 10.0
 _MAX_RESULT: Final = 1 << 20
-_AHEAD: Final = 16
+_MAX_PIPELINED: Final = 16
 """Maximum pipelined calls. The rest stay queued, because their clients may disconnect."""
 
-Then = Callable[[Exchange, object], None]
+ResultCallback = Callable[[Exchange, object], None]
 
 
 class Call:
     """A call of a plugin function. `line` is its encoding for the process."""
 
-    def __init__(self, exchange: Exchange, asked: CallPython, then: Then) -> None:
+    def __init__(self, exchange: Exchange, operation: CallPython, callback: ResultCallback) -> None:
         self.exchange = exchange
-        self.asked = asked
-        self.then = then
-        self.line = asked.encode()
+        self.operation = operation
+        self.callback = callback
+        self.line = operation.encode()
         self.tenant = exchange.tenant
         self.app_id = "" if exchange.vhost is None else exchange.vhost.app_id
 
@@ -58,7 +58,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
         `on_end` is called once, at which point `calls` and `queue` hold the unfinished calls.
         """
         # The process enforces the timeout itself, and is killed only if that fails.
-        self._patience = 2 * timeout
+        self._kill_timeout = 2 * timeout
         self.calls: deque[Call] = deque()
         self.queue: FairQueue[Call] = FairQueue()
         self.hooks: list[str] | None = None
@@ -69,8 +69,8 @@ class PythonProcess(asyncio.SubprocessProtocol):
         self._transport: asyncio.SubprocessTransport | None = None
         self._buffer = b""
         self._sending = False
-        self._due = self._loop.time() + _START_SECONDS
-        self._timer: asyncio.TimerHandle | None = self._loop.call_at(self._due, self._look)
+        self._deadline = self._loop.time() + _START_TIMEOUT
+        self._timer: asyncio.TimerHandle | None = self._loop.call_at(self._deadline, self._check_timeout)
 
     def call(self, call: Call) -> None:
         """Send a call, as soon as the process is ready."""
@@ -81,7 +81,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
         """Return whether another call may wait. Calls whose clients have left do not count."""
         if self._fits(limit, tenant, app_id):
             return True
-        for call in [call for call in self.queue if call.exchange.over]:
+        for call in [call for call in self.queue if call.exchange.ended]:
             self.queue.discard(call)
         return self._fits(limit, tenant, app_id)
 
@@ -117,7 +117,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
 
     def _send_soon(self) -> None:
         """Send the next calls at the end of this event loop iteration."""
-        if self.hooks is not None and not self._sending and len(self.calls) < _AHEAD:
+        if self.hooks is not None and not self._sending and len(self.calls) < _MAX_PIPELINED:
             self._sending = True
             self._loop.call_soon(self._send)
 
@@ -126,12 +126,12 @@ class PythonProcess(asyncio.SubprocessProtocol):
         if self._on_end is None or self._transport is None:
             return
         lines = []
-        while self.queue and len(self.calls) < _AHEAD:
+        while self.queue and len(self.calls) < _MAX_PIPELINED:
             call = self.queue.peek()
             self.queue.take(call)
-            if not call.exchange.over:
+            if not call.exchange.ended:
                 if not self.calls:
-                    self._await_next()
+                    self._restart_timer()
                 self.calls.append(call)
                 lines.append(call.line)
         if lines:
@@ -142,23 +142,23 @@ class PythonProcess(asyncio.SubprocessProtocol):
 
     # ---- timeouts ----
 
-    def _await_next(self) -> None:
+    def _restart_timer(self) -> None:
         """Start the timeout for the next call."""
-        self._due = self._loop.time() + self._patience
-        if self._timer is not None and self._timer.when() > self._due:
+        self._deadline = self._loop.time() + self._kill_timeout
+        if self._timer is not None and self._timer.when() > self._deadline:
             self._timer.cancel()
             self._timer = None
         if self._timer is None:
-            self._timer = self._loop.call_at(self._due, self._look)
+            self._timer = self._loop.call_at(self._deadline, self._check_timeout)
 
-    def _look(self) -> None:
+    def _check_timeout(self) -> None:
         self._timer = None
         if self.hooks is not None and not self.calls:
             return
-        if self._loop.time() >= self._due:
+        if self._loop.time() >= self._deadline:
             self.end()
         else:
-            self._timer = self._loop.call_at(self._due, self._look)
+            self._timer = self._loop.call_at(self._deadline, self._check_timeout)
 
     # ---- asyncio.SubprocessProtocol ----
 
@@ -171,15 +171,15 @@ class PythonProcess(asyncio.SubprocessProtocol):
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         for line in lines:
             try:
-                told = json.loads(line.decode())
+                message = json.loads(line.decode())
             except ValueError:
-                told = None
-            if self.hooks is None and isinstance(told, list):
-                self._ready(told)
-            elif self.hooks is not None and isinstance(told, dict) and self.calls:
+                message = None
+            if self.hooks is None and isinstance(message, list):
+                self._ready(message)
+            elif self.hooks is not None and isinstance(message, dict) and self.calls:
                 call = self.calls.popleft()
-                self._await_next()
-                self._on_result(call, told)
+                self._restart_timer()
+                self._on_result(call, message)
             else:
                 self.end()
                 return
@@ -194,7 +194,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
     def _ready(self, hooks: list[str]) -> None:
         self.hooks = hooks
         for call in self.take_calls():
-            if call.asked.hook in hooks:
+            if call.operation.hook in hooks:
                 self.call(call)
             else:
                 self._on_result(call, {})
@@ -203,9 +203,9 @@ class PythonProcess(asyncio.SubprocessProtocol):
 if TYPE_CHECKING:
     from smartgw.base.settings.core import PluginsConfig
 
-_LOOK_SECONDS: Final = 1.0
+_FILE_CHECK_SECONDS: Final = 1.0
 _LOG_SECONDS: Final = 10.0
-_MAX_RAISING: Final = 1_000
+_MAX_TRACKED_APPS: Final = 1_000
 """Maximum apps per tenant and file whose exceptions are tracked."""
 # When this module is compiled, its own `__file__` is not beside the sources.
 _INTERPRETER: Final = Path(python_package.__file__).with_name("interpreter.py")
@@ -227,12 +227,12 @@ class _File:
     or clients can cause them.
     """
 
-    __slots__ = ("circuit", "crashing", "looked", "process", "raising", "restarted", "version")
+    __slots__ = ("circuit", "crashing", "checked_at", "process", "raising", "restarted_at", "version")
 
     def __init__(self, version: int) -> None:
         self.version = version
-        self.looked = 0.0
-        self.restarted = float("-inf")
+        self.checked_at = 0.0
+        self.restarted_at = float("-inf")
         self.circuit = Circuit()
         self.crashing: dict[str, Circuit] = {}
         self.raising: dict[str, dict[str, Circuit]] = {}
@@ -257,29 +257,29 @@ class PythonFiles:
         self._starting: set[asyncio.Task[None]] = set()
         self._retired = False
 
-    def call(self, exchange: Exchange, asked: CallPython, then: Then) -> object:
+    def call(self, exchange: Exchange, operation: CallPython, callback: ResultCallback) -> object:
         """Return the result of a call, or None if `callback` will get it later."""
         now = self._loop.time()
-        file = self._files.get(asked.file)
-        if file is None or now - file.looked >= _LOOK_SECONDS:
-            file = self._look(asked.file, now)
+        file = self._files.get(operation.file)
+        if file is None or now - file.checked_at >= _FILE_CHECK_SECONDS:
+            file = self._check_file(operation.file, now)
         if file is None or file.is_circuit_open(exchange.tenant, _app_of(exchange), now):
             return FAILED
         process = file.process
         if process is None:
-            process = file.process = self._start(asked.file, file)
-        elif process.hooks is not None and asked.hook not in process.hooks:
+            process = file.process = self._start(operation.file, file)
+        elif process.hooks is not None and operation.hook not in process.hooks:
             return {}
         elif not process.has_room(
             self._settings.max_pending_requests, exchange.tenant, _app_of(exchange)
         ):
             _log(
                 logging.WARNING,
-                asked.file,
-                f"too many requests are waiting for the plugin {asked.file}",
+                operation.file,
+                f"too many requests are waiting for the plugin {operation.file}",
             )
             return FAILED
-        process.call(Call(exchange, asked, then))
+        process.call(Call(exchange, operation, callback))
         return None
 
     def retire(self) -> None:
@@ -297,7 +297,7 @@ class PythonFiles:
                 file.process.take_calls()
                 file.process.end()
 
-    def _look(self, name: str, now: float) -> _File | None:
+    def _check_file(self, name: str, now: float) -> _File | None:
         """Check a plugin file on disk, retiring its process if the file has changed."""
         file, folder = self._files.get(name), self._settings.dir
         try:
@@ -314,18 +314,18 @@ class PythonFiles:
             if file is not None and file.process is not None:
                 file.process.retire()
             file = self._files[name] = _File(version)
-        file.looked = now
+        file.checked_at = now
         return file
 
     def _start(self, name: str, file: _File) -> PythonProcess:
         def on_result(call: Call, result: object) -> None:
             if isinstance(result, dict) and "failed" in result:
-                self._raised(name, file, call, result["failed"])
+                self._on_exception(name, file, call, result["failed"])
                 result = FAILED
-            call.then(call.exchange, result)
+            call.callback(call.exchange, result)
 
         def on_end(process: PythonProcess) -> None:
-            self._ended(name, file, process)
+            self._on_process_exit(name, file, process)
 
         process = PythonProcess(self._settings.timeout, on_result, on_end)
         process.retired = self._retired
@@ -349,7 +349,7 @@ class PythonFiles:
             _log(logging.WARNING, name, f"the plugin {name} failed to start: {error}")
             process.end()
 
-    def _ended(self, name: str, file: _File, process: PythonProcess) -> None:
+    def _on_process_exit(self, name: str, file: _File, process: PythonProcess) -> None:
         """Fail the call that a dead process was running, and resubmit the others."""
         if file.process is process:
             file.process = None
@@ -359,35 +359,35 @@ class PythonFiles:
         ready = process.hooks is not None
         if ready:
             circuit = file.crashing.setdefault(calls[0].tenant, Circuit())
-            self._failed(name, file, circuit, "timed out or exited")
+            self._record_failure(name, file, circuit, "timed out or exited")
         else:
-            self._failed(name, file, file.circuit, "failed to start")
-        for place, call in enumerate(calls):
-            result = self.call(call.exchange, call.asked, call.then) if ready and place else FAILED
+            self._record_failure(name, file, file.circuit, "failed to start")
+        for index, call in enumerate(calls):
+            result = self.call(call.exchange, call.operation, call.callback) if ready and index else FAILED
             if result is not None:
-                call.then(call.exchange, result)
+                call.callback(call.exchange, result)
 
-    def _raised(self, name: str, file: _File, call: Call, error: object) -> None:
+    def _on_exception(self, name: str, file: _File, call: Call, error: object) -> None:
         _log(logging.WARNING, name, f"the plugin {name} raised {error}")
         app_id = call.app_id
         raising = file.raising.setdefault(call.tenant, {})
-        if len(raising) >= _MAX_RAISING:
+        if len(raising) >= _MAX_TRACKED_APPS:
             raising.clear()
-        if raising.setdefault(app_id, Circuit()).failed(self._loop.time()):
+        if raising.setdefault(app_id, Circuit()).record_failure(self._loop.time()):
             text = f"the plugin {name} keeps failing for {app_id} and is disabled"
-            _log(logging.WARNING, f"{name} alone", f"{text} for {SECONDS:.0f} s")
+            _log(logging.WARNING, f"{name} alone", f"{text} for {CIRCUIT_SECONDS:.0f} s")
             now = self._loop.time()
             # Restart in case its state is corrupt, but rarely, because other apps must wait.
-            if file.process is not None and now - file.restarted >= SECONDS:
-                file.restarted = now
+            if file.process is not None and now - file.restarted_at >= CIRCUIT_SECONDS:
+                file.restarted_at = now
                 process, file.process = file.process, None
                 process.retire()
 
-    def _failed(self, name: str, file: _File, circuit: Circuit, what: str) -> None:
-        _log(logging.WARNING, name, f"the plugin {name} {what}")
-        if circuit.failed(self._loop.time()):
+    def _record_failure(self, name: str, file: _File, circuit: Circuit, problem: str) -> None:
+        _log(logging.WARNING, name, f"the plugin {name} {problem}")
+        if circuit.record_failure(self._loop.time()):
             logging.getLogger(__name__).warning(
-                "the plugin %s keeps failing and is disabled for %d s", name, SECONDS
+                "the plugin %s keeps failing and is disabled for %d s", name, CIRCUIT_SECONDS
             )
             if file.process is not None:
                 file.process.retire()

@@ -23,7 +23,7 @@ def test_hosts_that_keep_changing_leak_no_memory() -> None:
     assert float(subprocess.check_output([sys.executable, "-c", PROGRAM])) < 4
 
 
-RECLAIMING = """
+RECLAIM_PROGRAM = """
 import gc, weakref
 from smartgw.base.os.memory import Reclaiming
 
@@ -42,5 +42,5 @@ for now in (100.0, 101.0, 110.0):
 
 def test_garbage_is_collected_while_memory_is_short() -> None:
     """3.11: the first collection is immediate; later ones are rare because they block requests."""
-    freed = subprocess.check_output([sys.executable, "-c", RECLAIMING]).split()
+    freed = subprocess.check_output([sys.executable, "-c", RECLAIM_PROGRAM]).split()
     assert freed == [b"True", b"False", b"True"]

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.commands.demo.children import Child, Died, ProcessGuard, end, tail, wait_for
+from smartgw.commands.demo.children import Child, ChildFailed, ProcessGuard, stop_children, tail, wait_for
 from tests.support.gateway import wait_until
 from tests.support.servers import PATIENCE, alive
 
 # Starts its own child process, prints that process's PID and ignores SIGTERM.
-STUBBORN = """
+IGNORES_SIGTERM = """
 import signal, subprocess, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 print(subprocess.Popen(["sleep", "600"]).pid, flush=True)
@@ -29,7 +29,7 @@ from pathlib import Path
 from smartgw.commands.demo.children import Child, ProcessGuard
 log = Path(sys.argv[1])
 guard = ProcessGuard()
-child = Child("c", [sys.executable, "-c", {STUBBORN!r}], log, guard, os.environ)
+child = Child("c", [sys.executable, "-c", {IGNORES_SIGTERM!r}], log, guard, os.environ)
 while not log.read_text().endswith("\\n"):
     time.sleep(0.01)
 print(child.pid, log.read_text(), flush=True)
@@ -39,12 +39,12 @@ time.sleep(600)
 
 @pytest.fixture
 def guard() -> Iterator[ProcessGuard]:
-    made = ProcessGuard()
-    yield made
-    made.close()
+    process_guard = ProcessGuard()
+    yield process_guard
+    process_guard.close()
 
 
-def gone(*pids: int) -> bool:
+def have_exited(*pids: int) -> bool:
     wait_until(lambda: not any(map(alive, pids)))
     return True
 
@@ -53,35 +53,35 @@ def run(code: str, log: Path, guard: ProcessGuard) -> Child:
     return Child("a-child", [sys.executable, "-c", code], log, guard, os.environ)
 
 
-def test_end_takes_the_children_of_children_too(tmp_path: Path, guard: ProcessGuard) -> None:
+def test_stopping_also_kills_grandchildren(tmp_path: Path, guard: ProcessGuard) -> None:
     """12.1: no process is left behind, even one that ignores SIGTERM or its descendants."""
     log = tmp_path / "log"
-    child = run(STUBBORN, log, guard)
+    child = run(IGNORES_SIGTERM, log, guard)
     wait_for(lambda: log.read_text().endswith("\n"), [child], PATIENCE, "its pid")
-    end([child], lambda: False, grace=0.2)
-    assert gone(child.pid, int(log.read_text()))
+    stop_children([child], lambda: False, grace=0.2)
+    assert have_exited(child.pid, int(log.read_text()))
 
 
-def test_an_impatient_user_does_not_wait(tmp_path: Path, guard: ProcessGuard) -> None:
+def test_a_second_interrupt_skips_the_grace_period(tmp_path: Path, guard: ProcessGuard) -> None:
     """12.1: a second Ctrl-C stops the children immediately."""
     log = tmp_path / "log"
-    child = run(STUBBORN, log, guard)
+    child = run(IGNORES_SIGTERM, log, guard)
     wait_for(lambda: log.read_text().endswith("\n"), [child], PATIENCE, "its pid")
-    ending = threading.Thread(target=end, args=([child], lambda: True), kwargs={"grace": 600.0})
-    ending.start()
-    ending.join(PATIENCE)
-    assert not ending.is_alive()
+    stop_thread = threading.Thread(target=stop_children, args=([child], lambda: True), kwargs={"grace": 600.0})
+    stop_thread.start()
+    stop_thread.join(PATIENCE)
+    assert not stop_thread.is_alive()
 
 
-def test_a_frozen_child_is_ended(tmp_path: Path, guard: ProcessGuard) -> None:
+def test_a_suspended_child_is_killed(tmp_path: Path, guard: ProcessGuard) -> None:
     """12.1: a child suspended by SIGSTOP is terminated like any other."""
     child = run("import time; time.sleep(600)", tmp_path / "log", guard)
     child.signal(signal.SIGSTOP)
-    end([child], lambda: False, grace=2.0)
-    assert gone(child.pid)
+    stop_children([child], lambda: False, grace=2.0)
+    assert have_exited(child.pid)
 
 
-def test_sigkill_of_the_parent_takes_all(tmp_path: Path) -> None:
+def test_killing_the_parent_kills_all_descendants(tmp_path: Path) -> None:
     """12.1: after SIGKILL, the child exits and so does its child, which the kernel doesn't kill."""
     parent = subprocess.Popen(
         [sys.executable, "-c", PARENT, str(tmp_path / "log")], stdout=subprocess.PIPE
@@ -94,7 +94,7 @@ def test_sigkill_of_the_parent_takes_all(tmp_path: Path) -> None:
     finally:
         parent.kill()
         parent.communicate()
-    assert gone(*pids)
+    assert have_exited(*pids)
 
 
 def test_a_child_that_dies_is_reported_with_the_end_of_its_log(
@@ -102,27 +102,27 @@ def test_a_child_that_dies_is_reported_with_the_end_of_its_log(
 ) -> None:
     """12.1: the error has the child's name, its exit status and its last log lines."""
     child = run("raise SystemExit('no such \\x1b[31mport')", tmp_path / "log", guard)
-    with pytest.raises(Died) as died:
+    with pytest.raises(ChildFailed) as exc_info:
         wait_for(lambda: False, [child], PATIENCE, "ready")
-    assert str(died.value) == (
+    assert str(exc_info.value) == (
         f"a-child ended with 1; the end of {tmp_path / 'log'}:\n    no such ?[31mport"
     )
 
 
-def test_a_child_that_dies_without_a_word(tmp_path: Path, guard: ProcessGuard) -> None:
+def test_a_child_that_dies_without_output(tmp_path: Path, guard: ProcessGuard) -> None:
     """12.1: the error says that the log is empty."""
-    with pytest.raises(Died, match=r"a-child exited with code 3; its log is empty \("):
+    with pytest.raises(ChildFailed, match=r"a-child exited with code 3; its log is empty \("):
         wait_for(
             lambda: False, [run("raise SystemExit(3)", tmp_path / "log", guard)], PATIENCE, "ready"
         )
 
 
-def test_waiting_ends(tmp_path: Path, guard: ProcessGuard) -> None:
+def test_waiting_for_readiness_times_out(tmp_path: Path, guard: ProcessGuard) -> None:
     """12.1: a child that never becomes ready is reported."""
     child = run("import time; print('still', flush=True); time.sleep(9)", tmp_path / "log", guard)
-    with pytest.raises(Died, match=r"timed out after 0\.5 s waiting for an answer"):
+    with pytest.raises(ChildFailed, match=r"timed out after 0\.5 s waiting for an answer"):
         wait_for(lambda: False, [child], 0.5, "an answer")
-    end([child], lambda: True)
+    stop_children([child], lambda: True)
 
 
 def test_the_tail_is_short(tmp_path: Path) -> None:

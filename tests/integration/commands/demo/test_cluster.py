@@ -10,7 +10,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.commands.config import load_config
 from smartgw.commands.demo.app import Counter
 from smartgw.commands.demo.authority import write_certificates
-from smartgw.commands.demo.cluster import APPS, CHAT, Ports, plan, write_issuer
+from smartgw.commands.demo.cluster import APPS, CHAT, PortAllocator, plan, write_issuer
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol import enrollment
 
@@ -19,20 +19,20 @@ from smartgw_hosts.protocol import enrollment
 def test_a_port_in_use_at_any_address_is_not_chosen(address: str) -> None:
     """12.1: a free port is chosen if the preferred one is in use, even on a wildcard address."""
     with socket.create_server((address, 0)) as taken:
-        wanted = taken.getsockname()[1]
-        assert Ports().choose(wanted) != wanted
+        preferred_port = taken.getsockname()[1]
+        assert PortAllocator().choose(preferred_port) != preferred_port
 
 
 def test_a_port_is_chosen_once() -> None:
     """12.1: the preferred port is used if it is free, and no port is chosen twice."""
-    ports = Ports()
+    ports = PortAllocator()
     first = ports.choose()
-    assert Ports().choose(first) == first
+    assert PortAllocator().choose(first) == first
     assert ports.choose(first) != first
     assert 0 < ports.choose(65536 + 80) < 65536
 
 
-def test_the_gateway_and_the_enrollment_take_what_is_written(tmp_path: Path) -> None:
+def test_the_generated_configuration_and_enrollments_are_valid(tmp_path: Path) -> None:
     """1.4, 11.5: every cluster's configuration is valid, and enrolls the keys of its hosts."""
     clusters = plan(3, 2, 0, tmp_path)
     write_issuer(tmp_path)
@@ -64,7 +64,7 @@ def test_the_gateway_and_the_enrollment_take_what_is_written(tmp_path: Path) -> 
         assert conf.count("nats-route://") == 2
 
 
-def test_hosts_that_the_user_enrolled_stay(tmp_path: Path) -> None:
+def test_user_enrollments_survive_a_restart(tmp_path: Path) -> None:
     """12.1: a restarted demo keeps the user's entries and does not duplicate its own."""
     (cluster,) = plan(1, 2, 0, tmp_path)
     cluster.write_files([cluster])
@@ -86,18 +86,18 @@ def test_hosts_that_the_user_enrolled_stay(tmp_path: Path) -> None:
     assert path.with_name(path.name + ".refused").exists()
 
 
-def test_a_counter_counts_for_its_cluster_and_app(tmp_path: Path) -> None:
+def test_a_counter_is_scoped_to_its_cluster_and_app(tmp_path: Path) -> None:
     """12.3: the hosts of a cluster share one count."""
-    one, other = Counter(tmp_path, "east"), Counter(tmp_path, "east")
-    assert one.read("shop") == 0
-    assert [one.add("shop"), other.add("shop"), one.add("shop")] == [1, 2, 3]
+    counter, other = Counter(tmp_path, "east"), Counter(tmp_path, "east")
+    assert counter.read("shop") == 0
+    assert [counter.add("shop"), other.add("shop"), counter.add("shop")] == [1, 2, 3]
     assert other.read("shop") == 3
-    assert one.read("a/../b") == 0
-    assert one.add("a/../b") == 1
+    assert counter.read("a/../b") == 0
+    assert counter.add("a/../b") == 1
     assert Counter(tmp_path, "west").read("shop") == 0
 
 
-def test_a_demo_of_another_size_has_a_state_of_its_own(tmp_path: Path) -> None:
+def test_demos_of_different_sizes_have_separate_state(tmp_path: Path) -> None:
     """12.1: a one-cluster demo does not expect the state that a three-cluster demo stored."""
     write_issuer(tmp_path)
     write_certificates(tmp_path)

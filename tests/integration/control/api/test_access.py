@@ -11,12 +11,12 @@ from aiohttp import ClientSession
 from smartgw.app import feature_classes
 from smartgw.control.api.operations import Access, Operation
 from tests.support.api import issuer as issuing
-from tests.support.api.fakes import FakeGateway, FakeHost, api_of
+from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
 
 PARAMETERS = {
-    **{one.name: one.example for feature in feature_classes() for one in feature.path_parameters},
+    **{parameter.name: parameter.example for feature in feature_classes() for parameter in feature.path_parameters},
     **{"tenant": "acme", "secret": "stripe", "gateway": "edge-1"},
     **{"app_id": "shop", "host_id": "h1", "cluster": "east", "token_id": "t1"},
     **{"zone": "z", "name": "www.z", "type": "A", "domain": "shop.example.com"},
@@ -38,7 +38,7 @@ QUERIES = {"explain": "?host=shop.smart-app.test"}
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ApiListener:
     """A listener and the operations that it serves."""
 
     address: str
@@ -47,81 +47,81 @@ class Place:
 
 
 @pytest.fixture(params=["internal", "public"])
-async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Place]:
+async def listener(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ApiListener]:
     gateway = FakeGateway(all_hosts=[FakeHost("h1")])
-    gateway.durable = store = MemoryStore()
-    api, credentials = api_of(gateway, issuing.auth(tmp_path))
+    gateway.store = store = MemoryStore()
+    api, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
     internal = request.param == "internal"
     application = api.internal("localhost") if internal else api.public(control=True)
     operations = tuple(operation for operation, _ in api.operations(internal=internal))
     async with serving(application) as address:
-        yield Place(f"http://{address}", operations, store)
+        yield ApiListener(f"http://{address}", operations, store)
     await credentials.stop()
 
 
-def control(place: Place) -> Iterator[Operation]:
-    return (each for each in place.operations if each.access is Access.SERVICE)
+def control_operations(listener: ApiListener) -> Iterator[Operation]:
+    return (operation for operation in listener.operations if operation.access is Access.SERVICE)
 
 
 async def call(
-    session: ClientSession, place: Place, operation: Operation, fields: list[str], **more: str
+    session: ClientSession, listener: ApiListener, operation: Operation, header_values: list[str], **extra_headers: str
 ) -> tuple[int, bytes, dict[str, str]]:
     path = operation.path.format(**PARAMETERS) + QUERIES.get(operation.name, "")
-    headers = [("Authorization", field) for field in fields] + list(more.items())
+    headers = [("Authorization", field) for field in header_values] + list(extra_headers.items())
     body = BODIES.get(operation.name)
     if body is not None:
         kind, *_ = (*operation.takes, "application/json")
         headers.append(("Content-Type", kind))
     async with session.request(
-        operation.method, place.address + path, data=body, headers=headers
+        operation.method, listener.address + path, data=body, headers=headers
     ) as response:
-        answered = await response.read()
-        shown = {
+        content = await response.read()
+        response_headers = {
             n: v for n, v in response.headers.items() if n.lower() not in ("date", "x-request-id")
         }
-        return response.status, answered, shown
+        return response.status, content, response_headers
 
 
-async def test_everybody_but_services_gets_the_same_401(place: Place) -> None:
+async def test_all_non_service_callers_get_the_same_401(listener: ApiListener) -> None:
     """10.1: the status and body are identical, even for signed-in sessions."""
-    seen, forged = set(), issuing.forged()
+    responses, forged = set(), issuing.forged_credentials()
     async with ClientSession() as session:
-        for operation in control(place):
-            for kind, fields in forged.items():
-                status, body, shown = await call(session, place, operation, fields)
+        for operation in control_operations(listener):
+            for kind, header_values in forged.items():
+                status, body, response_headers = await call(session, listener, operation, header_values)
                 assert status == 401, (operation.name, kind)
-                seen.add((body, tuple(sorted(shown.items()))))
-    assert len(seen) == 1
-    ((body, shown_fields),) = seen
+                responses.add((body, tuple(sorted(response_headers.items()))))
+    assert len(responses) == 1
+    ((body, common_headers),) = responses
     assert body == (
         b'{"error":{"status":401,"reason":"unauthorized",'
         b'"message":"this operation requires a valid service token"}}\n'
     )
-    assert dict(shown_fields)["WWW-Authenticate"].startswith('Bearer realm="smartgw"')
-    assert place.store.writes == 0
+    assert dict(common_headers)["WWW-Authenticate"].startswith('Bearer realm="smartgw"')
+    assert listener.store.writes == 0
 
 
-async def test_the_request_id_of_a_401_stands_in_its_header(place: Place) -> None:
+async def test_the_request_id_of_a_401_is_only_in_the_header(listener: ApiListener) -> None:
     """10.1: the body does not contain the request ID."""
     async with ClientSession() as session:
-        operation = next(control(place))
-        fields = {"X-Request-Id": "mine"}
-        async with session.get(place.address + operation.path, headers=fields) as response:
+        operation = next(control_operations(listener))
+        header_values = {"X-Request-Id": "mine"}
+        async with session.get(listener.address + operation.path, headers=header_values) as response:
             assert response.headers["X-Request-Id"] == "mine"
             assert b"mine" not in await response.read()
 
 
-async def test_services_are_let_in(place: Place) -> None:
+async def test_services_are_authorized(listener: ApiListener) -> None:
     """10.1: a service can call every route, which proves that the 401s are due to credentials."""
     async with ClientSession() as session:
-        for operation in control(place):
+        for operation in control_operations(listener):
             field = f"Bearer {issuing.token()}"
-            status, body, _ = await call(session, place, operation, [field])
+            status, body, _ = await call(session, listener, operation, [field])
             assert status not in (401, 403, 405, 500), (operation.name, body)
 
 
-async def test_nothing_is_looked_at_before_who_calls(place: Place) -> None:
+async def test_authentication_precedes_request_validation(listener: ApiListener) -> None:
     """10.1: an unauthenticated client gets the same 401 for an invalid body, path or method."""
     async with ClientSession() as session:
         for path, method, body in (
@@ -137,19 +137,19 @@ async def test_nothing_is_looked_at_before_who_calls(place: Place) -> None:
             ("/api/v3/dns/zones/z/file", "PUT", b"x" * 200_000),
             ("/api/v3/dns/zones/z", "POST", None),
         ):
-            async with session.request(method, place.address + path, data=body) as response:
+            async with session.request(method, listener.address + path, data=body) as response:
                 assert response.status == 401, path
                 assert (await response.json())["error"]["reason"] == "unauthorized"
                 assert "Allow" not in response.headers
 
 
-async def test_a_method_that_nobody_knows_is_no_way_around(place: Place) -> None:
+async def test_an_unknown_method_does_not_bypass_authentication(listener: ApiListener) -> None:
     """10.1: every non-service caller gets the same 401, whatever the method."""
-    host, port = place.address.removeprefix("http://").split(":")
+    host, port = listener.address.removeprefix("http://").split(":")
 
-    async def ask(path: str, method: str, *fields: str) -> tuple[int, bytes, bytes]:
+    async def send_request(path: str, method: str, *header_values: str) -> tuple[int, bytes, bytes]:
         reader, writer = await asyncio.open_connection(host, int(port))
-        head = [f"{method} {path} HTTP/1.1", "Host: localhost", "Content-Length: 4", *fields]
+        head = [f"{method} {path} HTTP/1.1", "Host: localhost", "Content-Length: 4", *header_values]
         # This is the connection's last request, so any data after it is ignored.
         rest = "" if method == "POST" else "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
         writer.write("\r\n".join([*head, "", f"body{rest}"]).encode())
@@ -157,71 +157,71 @@ async def test_a_method_that_nobody_knows_is_no_way_around(place: Place) -> None
         writer.close()
         return int(top.split()[1]), body, top
 
-    wrong = (await ask("/api/v3/apps", "POST", "Connection: close"))[:2]
-    assert wrong[0] == 401
+    unauthorized = (await send_request("/api/v3/apps", "POST", "Connection: close"))[:2]
+    assert unauthorized[0] == 401
     service = f"Authorization: Bearer {issuing.token()}"
     methods = ("FOO", "get", "GETX", "x!#$%&'*+.^_`|~-")
-    paths = sorted({operation.path.format(**PARAMETERS) for operation in control(place)})
+    paths = sorted({operation.path.format(**PARAMETERS) for operation in control_operations(listener)})
     for number, method in enumerate(methods):
         for path in paths[number :: len(methods)]:
-            for fields in ([], ["Authorization: Bearer x"]):
-                assert (await ask(path, method, *fields))[:2] == wrong, (method, path)
-            status, _, top = await ask(path, method, service)
+            for header_values in ([], ["Authorization: Bearer x"]):
+                assert (await send_request(path, method, *header_values))[:2] == unauthorized, (method, path)
+            status, _, top = await send_request(path, method, service)
             assert (status, b"\r\nAllow: " in top) == (405, True), (method, path)
-        assert (await ask("/healthz", method))[0] == 405
-        assert (await ask("/nowhere", method))[0] == 404
+        assert (await send_request("/healthz", method))[0] == 405
+        assert (await send_request("/nowhere", method))[0] == 404
     for method in ("F@O", "FOO\t", "(", "x" * 40):
-        assert (await ask("/api/v3/apps", method, service))[0] == 400
-    assert place.store.writes == 0
+        assert (await send_request("/api/v3/apps", method, service))[0] == 400
+    assert listener.store.writes == 0
 
 
-async def test_what_is_public_asks_nobody(place: Place) -> None:
+async def test_public_routes_need_no_credentials(listener: ApiListener) -> None:
     """10.1: health and discovery are public, whatever credentials are sent."""
     async with ClientSession() as session:
         for path in ("/healthz", "/api/v3/discovery/hosts", "/api/v3/openapi.json"):
-            for fields in issuing.forged().values():
-                headers = [("Authorization", field) for field in fields]
-                async with session.get(place.address + path, headers=headers) as response:
+            for header_values in issuing.forged_credentials().values():
+                headers = [("Authorization", field) for field in header_values]
+                async with session.get(listener.address + path, headers=headers) as response:
                     assert response.status == 200
 
 
-async def test_a_service_is_one_where_anybody_is_answered(tmp_path: Path) -> None:
+async def test_services_are_recognized_on_public_routes(tmp_path: Path) -> None:
     """6.2: the service rate limit also applies to public routes and unknown paths.
 
     Invalid credentials on those routes are not rejected, counted as rejected or delayed.
     """
     gateway = FakeGateway()
     gateway.rates = gateway.rates.model_copy(update={"service_requests": 4})
-    api, credentials = api_of(gateway, issuing.auth(tmp_path))
+    api, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
-    places = [("/healthz", 200), ("/api/v3/discovery/hosts", 200), ("/nowhere", 404)]
-    places.append(("/api/v3/openapi.json?x=1", 400))
+    cases = [("/healthz", 200), ("/api/v3/discovery/hosts", 200), ("/nowhere", 404)]
+    cases.append(("/api/v3/openapi.json?x=1", 400))
     async with serving(api.public(control=False)) as address, ClientSession() as session:
 
-        async def ask(path: str, fields: list[str], status: int) -> str | None:
-            headers = [("Authorization", field) for field in fields]
+        async def send_request(path: str, header_values: list[str], status: int) -> str | None:
+            headers = [("Authorization", field) for field in header_values]
             url = f"http://{address}{path}"
             async with session.get(url, headers=headers) as response:
                 assert response.status == status
                 return response.headers.get("X-Smartgw-Caller")
 
         unknown = [f"Bearer {issuing.token(kid='k9')}"]
-        for path, status in places:
-            for fields in (*issuing.forged().values(), unknown):
-                assert await ask(path, fields, status) is None
+        for path, status in cases:
+            for header_values in (*issuing.forged_credentials().values(), unknown):
+                assert await send_request(path, header_values, status) is None
         assert credentials.refused.total() == 0
         service = [f"Bearer {issuing.token()}"]
-        assert [await ask(path, service, status) for path, status in places] == ["service"] * 4
+        assert [await send_request(path, service, status) for path, status in cases] == ["service"] * 4
         # Once the service's limit is reached, it is treated as anonymous and limited by address.
-        assert await ask("/healthz", service, 200) is None
+        assert await send_request("/healthz", service, 200) is None
     async with serving(api.internal("localhost")) as address, ClientSession() as session:
-        assert await ask("/healthz", service, 200) is None
+        assert await send_request("/healthz", service, 200) is None
     await credentials.stop()
 
 
 async def test_control_can_be_kept_off_the_public_listener(tmp_path: Path) -> None:
     """10.2: when control is disabled on the public listener, its paths do not exist there."""
-    api, credentials = api_of(FakeGateway(), issuing.auth(tmp_path))
+    api, credentials = make_fake_api(FakeGateway(), issuing.auth(tmp_path))
     credentials.start()
     async with serving(api.public(control=False)) as address, ClientSession() as session:
         headers = {"Authorization": f"Bearer {issuing.token()}"}
@@ -234,9 +234,9 @@ async def test_control_can_be_kept_off_the_public_listener(tmp_path: Path) -> No
     await credentials.stop()
 
 
-async def test_the_operators_token_counts_at_the_internal_listener_alone(tmp_path: Path) -> None:
+async def test_the_operator_token_is_valid_only_on_the_internal_listener(tmp_path: Path) -> None:
     """10.1: the operator token grants no access on the public listener."""
-    api, credentials = api_of(FakeGateway())
+    api, credentials = make_fake_api(FakeGateway())
     credentials.operator.write([tmp_path], "127.0.0.1:9080")
     header = {"Authorization": f"Bearer {credentials.operator._token}"}
     for application, status in ((api.internal("localhost"), 200), (api.public(control=True), 401)):
@@ -247,11 +247,11 @@ async def test_the_operators_token_counts_at_the_internal_listener_alone(tmp_pat
             assert str(tmp_path) not in challenge
 
 
-async def test_a_service_has_a_window_of_its_own(tmp_path: Path) -> None:
+async def test_each_service_has_its_own_rate_limit(tmp_path: Path) -> None:
     """6.2, 10.3: a limited service gets 429 with a retry time, and others are unaffected."""
     gateway = FakeGateway()
     gateway.rates = gateway.rates.model_copy(update={"service_requests": 3})
-    api, credentials = api_of(gateway, issuing.auth(tmp_path))
+    api, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(api.public(control=True)) as address, ClientSession() as session:
 
@@ -270,6 +270,6 @@ async def test_a_service_has_a_window_of_its_own(tmp_path: Path) -> None:
         gateway.rates = gateway.rates.model_copy(update={"service_requests": 1})
         headers = {"Authorization": f"Bearer {issuing.token()}"}
         async with session.get(f"http://{address}/api/v3/status", headers=headers) as response:
-            told = (await response.json())["error"]["message"]
-        assert told == "the rate limit per service is 1 request in 60 s"
+            message = (await response.json())["error"]["message"]
+        assert message == "the rate limit per service is 1 request in 60 s"
     await credentials.stop()

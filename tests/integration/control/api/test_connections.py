@@ -12,11 +12,11 @@ from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.control.api.server import ConnectionTable, serve_on
 from tests.support.api.server import serving
 
-HASTY = TimeoutsConfig(
+SHORT_TIMEOUTS = TimeoutsConfig(
     request_headers=1.0, request_body_idle=1.0, keepalive=1.0, response_body_idle=1.0
 )
 # Well above the delays of a busy machine, but below the default timeouts.
-PATIENCE = 9.0
+WAIT_TIMEOUT = 9.0
 GET = b"GET / HTTP/1.1\r\nHost: gw\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: gw\r\nContent-Length: 8\r\n\r\n"
 
@@ -36,7 +36,7 @@ def _application() -> web.Application:
 
 @pytest.fixture
 async def address() -> AsyncIterator[str]:
-    async with serving(_application(), HASTY) as served:
+    async with serving(_application(), SHORT_TIMEOUTS) as served:
         yield served
 
 
@@ -49,7 +49,7 @@ class Client:
 
     async def answer(self) -> bytes:
         """Read a response that has a two-byte body, and return its head."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             head = await self.reader.readuntil(b"\r\n\r\n")
             await self.reader.readexactly(2)
             return head
@@ -57,7 +57,7 @@ class Client:
     async def closed(self) -> bool:
         """Wait until the server closes the connection, discarding any data."""
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(WAIT_TIMEOUT):
                 await self.reader.read()
         except TimeoutError:
             return False
@@ -74,12 +74,12 @@ async def connect() -> AsyncIterator[Connect]:
     """Yield a function that connects clients, and close them after the test."""
     clients: list[Client] = []
 
-    async def to(address: str) -> Client:
+    async def open_client(address: str) -> Client:
         host, _, port = address.rpartition(":")
         clients.append(Client(*await asyncio.open_connection(host, int(port))))
         return clients[-1]
 
-    yield to
+    yield open_client
     for client in clients:
         client.writer.close()
         with contextlib.suppress(ConnectionError):
@@ -91,7 +91,7 @@ async def connect() -> AsyncIterator[Connect]:
     [b"", GET[:-2], GET + GET[:-2], POST, POST + b"half"],
     ids=["silent", "half a head", "half a second head", "no body", "half a body"],
 )
-async def test_who_says_nothing_more_is_not_waited_for(
+async def test_a_stalled_request_times_out(
     connect: Connect, address: str, sent: bytes
 ) -> None:
     """3.11: both the request head and each part of the body have a timeout."""
@@ -100,7 +100,7 @@ async def test_who_says_nothing_more_is_not_waited_for(
     assert await client.closed()
 
 
-async def test_an_idle_connection_ends(connect: Connect, address: str) -> None:
+async def test_an_idle_connection_is_closed(connect: Connect, address: str) -> None:
     """3.11: keep-alive connections have an idle timeout."""
     client = await connect(address)
     client.writer.write(GET)
@@ -108,7 +108,7 @@ async def test_an_idle_connection_ends(connect: Connect, address: str) -> None:
     assert await client.closed()
 
 
-async def test_a_dripping_head_ends_and_a_dripping_body_goes_on(
+async def test_a_slow_head_times_out_but_a_slow_body_does_not(
     connect: Connect, address: str
 ) -> None:
     """3.11: the head timeout covers the entire head, while body progress resets the timer."""
@@ -122,51 +122,51 @@ async def test_a_dripping_head_ends_and_a_dripping_body_goes_on(
     assert await client.closed()
 
 
-async def test_who_never_reads_is_not_waited_for() -> None:
+async def test_a_client_that_never_reads_times_out() -> None:
     """3.11: a response that makes no progress is aborted."""
     with socket.create_server(("127.0.0.1", 0)) as sock, socket.socket() as client:
-        runner = await serve_on(_application(), sock, HASTY, 100)
+        runner = await serve_on(_application(), sock, SHORT_TIMEOUTS, 100)
         try:
             client.connect(sock.getsockname())
             client.sendall(GET.replace(b"/ ", b"/?bytes=50000000 "))
             assert runner.server is not None
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(WAIT_TIMEOUT):
                 while not runner.server.requests_count or runner.server.connections:  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
         finally:
             await runner.cleanup()
 
 
-async def test_too_many_connections_end_the_idlest(connect: Connect) -> None:
+async def test_the_connection_limit_closes_the_longest_idle_connections(connect: Connect) -> None:
     """3.11: connections are bounded, and an active client is still served."""
-    async with serving(_application(), most=8) as address:
-        silent = [await connect(address) for _ in range(40)]
+    async with serving(_application(), max_connections=8) as address:
+        idle_clients = [await connect(address) for _ in range(40)]
         for _ in range(3):
             client = await connect(address)
             client.writer.write(GET)
             assert b" 200 " in await client.answer()
-        gone = [await one.closed() for one in silent[:30]]
-        assert all(gone)
+        closed_flags = [await connection.closed() for connection in idle_clients[:30]]
+        assert all(closed_flags)
 
 
-def test_whoever_has_been_idle_longest_gives_way() -> None:
+def test_the_longest_idle_connection_is_evicted() -> None:
     """3.11: connections from the same address are evicted first, and busy ones never are."""
     table: ConnectionTable[int] = ConnectionTable(8)
-    for one in range(6):
-        assert table.enter(one, "192.0.2.1") == (True, None)
-    table.answer(0)
-    assert table.enter(6, "192.0.2.1") == (True, 1)  # no more than three quarters
-    assert table.enter(7, "192.0.2.2") == (True, None)
-    assert table.enter(8, "192.0.2.2") == (True, None)
-    assert table.enter(9, "192.0.2.3") == (True, 2)  # the table is full
-    table.rest(0)
-    for one in (3, 4, 5, 6, 7, 8, 9):
-        table.answer(one)
-    assert table.enter(10, "192.0.2.3") == (True, 0)
-    table.answer(10)
-    assert table.enter(11, "192.0.2.4") == (False, None)
+    for connection in range(6):
+        assert table.add(connection, "192.0.2.1") == (True, None)
+    table.mark_busy(0)
+    assert table.add(6, "192.0.2.1") == (True, 1)  # no more than three quarters
+    assert table.add(7, "192.0.2.2") == (True, None)
+    assert table.add(8, "192.0.2.2") == (True, None)
+    assert table.add(9, "192.0.2.3") == (True, 2)  # the table is full
+    table.mark_idle(0)
+    for connection in (3, 4, 5, 6, 7, 8, 9):
+        table.mark_busy(connection)
+    assert table.add(10, "192.0.2.3") == (True, 0)
+    table.mark_busy(10)
+    assert table.add(11, "192.0.2.4") == (False, None)
     assert len(table) == 8
-    for one in range(12):
-        table.leave(one)
+    for connection in range(12):
+        table.remove(connection)
     assert len(table) == 0
-    assert table.enter(12, "192.0.2.1") == (True, None)
+    assert table.add(12, "192.0.2.1") == (True, None)

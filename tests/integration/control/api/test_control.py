@@ -14,7 +14,7 @@ from aiohttp import ClientSession
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.features.apps.queries import get_rules
-from smartgw.features.apps.terms import write_terms
+from smartgw.features.apps.terms import write_access_policy
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
 from tests.support.api import issuer as issuing
@@ -23,7 +23,7 @@ from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
 
 KEY = "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
-FULL = {
+FULL_APP = {
     "label": "shop",
     "hostnames": ["WWW.Shop.example", "faß.example"],
     "state": "suspended",
@@ -37,10 +37,10 @@ FULL = {
 
 
 @dataclass(slots=True)
-class Answer:
+class ApiResponse:
     status: int
     body: Any
-    fields: Any
+    headers: Any
 
     @property
     def error(self) -> Any:
@@ -59,7 +59,7 @@ class Caller:
 
     async def __call__(
         self, method: str, path: str, body: Any = None, data: bytes | None = None, **fields: str
-    ) -> Answer:
+    ) -> ApiResponse:
         sent = {"Authorization": f"Bearer {self.token}"}
         if body is not None or data is not None:
             sent["Content-Type"] = "application/json"
@@ -68,7 +68,7 @@ class Caller:
         url = f"{self.address}{path}"
         async with self.session.request(method, url, data=data, headers=sent) as response:
             text = await response.read()
-            return Answer(response.status, json.loads(text) if text else None, response.headers)
+            return ApiResponse(response.status, json.loads(text) if text else None, response.headers)
 
     def audit(self) -> list[Any]:
         return [json.loads(line) for line in self.log.read_text().splitlines()]
@@ -77,7 +77,7 @@ class Caller:
 @pytest.fixture
 async def call(tmp_path: Path) -> AsyncIterator[Caller]:
     gateway, store = FakeGateway(), MemoryStore()
-    gateway.durable = store
+    gateway.store = store
     credentials = Credentials(issuing.auth(tmp_path), Operator())
     audit = Audit(str(tmp_path / "audit.jsonl"), "g1", "east")
     credentials.start()
@@ -93,12 +93,12 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
 
 async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> None:
     """10.1: an app's state, CORS settings and limits are returned in canonical form."""
-    made = await call("PUT", "/api/v3/apps/shop", FULL)
-    assert made.status == 201
-    assert made.body.pop("updated_at").startswith("20")
-    etag = made.body.pop("etag")
-    assert made.fields["ETag"] == f'"{etag}"'
-    assert made.body == {
+    created = await call("PUT", "/api/v3/apps/shop", FULL_APP)
+    assert created.status == 201
+    assert created.body.pop("updated_at").startswith("20")
+    etag = created.body.pop("etag")
+    assert created.headers["ETag"] == f'"{etag}"'
+    assert created.body == {
         "app_id": "shop",
         "label": "shop",
         "hostnames": ["www.shop.example", "xn--fa-hia.example"],
@@ -111,12 +111,12 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "sticky": {"header": "x-tenant"},
         "plain_http": False,
         "tenant": None,
-        **write_terms(None),
+        **write_access_policy(None),
         "internal": False,
         "served": ["shop.smart-app.test", "www.shop.example", "xn--fa-hia.example"],
     }
     read = await call("GET", "/api/v3/apps/shop")
-    assert (read.status, read.body["etag"], read.fields["Age"]) == (200, etag, "0")
+    assert (read.status, read.body["etag"], read.headers["Age"]) == (200, etag, "0")
     replaced = await call("PUT", "/api/v3/apps/shop", {})
     assert (replaced.status, replaced.body["state"], replaced.body["hostnames"]) == (
         200,
@@ -130,9 +130,9 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
 
 async def test_a_put_that_changes_nothing_writes_nothing(call: Caller) -> None:
     """10.3: PUT is idempotent. A repeated request gets the same response and stores nothing."""
-    first = await call("PUT", "/api/v3/apps/shop", FULL)
-    again = await call("PUT", "/api/v3/apps/shop", FULL)
-    assert (again.status, again.body) == (200, first.body)
+    first = await call("PUT", "/api/v3/apps/shop", FULL_APP)
+    repeated = await call("PUT", "/api/v3/apps/shop", FULL_APP)
+    assert (repeated.status, repeated.body) == (200, first.body)
     assert call.store.writes == 1
     assert len(call.audit()) == 1
 
@@ -140,7 +140,7 @@ async def test_a_put_that_changes_nothing_writes_nothing(call: Caller) -> None:
 @pytest.mark.parametrize(
     "app_id", ["a b", "a/b", "..", ".", "%", "ü", "a?b#c", "x" * 256, "\N{SNOWMAN}", "+", "A~b"]
 )
-async def test_any_app_id_has_its_path(call: Caller, app_id: str) -> None:
+async def test_every_valid_app_id_is_addressable(call: Caller, app_id: str) -> None:
     """Ids: app ids are UTF-8 without control characters, compared exactly as given."""
     # Send the path as http.client and curl --path-as-is do. yarl would remove the dots.
     path = "/api/v3/apps/" + "".join(f"%{byte:02X}" for byte in app_id.encode())
@@ -159,11 +159,11 @@ async def test_any_app_id_has_its_path(call: Caller, app_id: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["%00", "%FF", "a%0Ab", "x" * 257, "%C3"])
-async def test_what_is_no_app_id(call: Caller, path: str) -> None:
+async def test_invalid_app_ids_are_rejected(call: Caller, path: str) -> None:
     """Ids: an invalid app ID gets 400 before any lookup."""
     for method in ("GET", "DELETE"):
-        answer = await call(method, f"/api/v3/apps/{quote(path, safe='%')}")
-        assert (answer.status, answer.error["parameter"]) == (400, "app_id")
+        response = await call(method, f"/api/v3/apps/{quote(path, safe='%')}")
+        assert (response.status, response.error["parameter"]) == (400, "app_id")
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ async def test_what_is_no_app_id(call: Caller, path: str) -> None:
         *(("/discovery/owner?app=%FF", "app"), ("/discovery/owner?app=%zz", "app")),
     ],
 )
-async def test_a_value_has_one_spelling(call: Caller, path: str, parameter: str) -> None:
+async def test_malformed_percent_encoding_is_rejected(call: Caller, path: str, parameter: str) -> None:
     """10.3: a stray % or invalid UTF-8 gets 400 instead of aliasing another value."""
     host, port = call.address.removeprefix("http://").split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -223,21 +223,21 @@ async def test_a_value_has_one_spelling(call: Caller, path: str, parameter: str)
         ({"v": 1}, "/v", "extra inputs"),
     ],
 )
-async def test_a_fault_is_told_with_its_place(
+async def test_a_validation_error_points_to_the_field(
     call: Caller, body: Any, pointer: str, said: str
 ) -> None:
     """10.3: errors share one format, with a pointer to the invalid field."""
-    answer = await call("PUT", "/api/v3/apps/shop", body)
-    assert (answer.status, answer.error["reason"]) == (400, "bad_body")
-    assert answer.error["pointer"] == pointer
-    assert said in answer.error["message"]
+    response = await call("PUT", "/api/v3/apps/shop", body)
+    assert (response.status, response.error["reason"]) == (400, "bad_body")
+    assert response.error["pointer"] == pointer
+    assert said in response.error["message"]
     assert call.store.writes == 0
 
 
-async def test_all_faults_are_told_at_once(call: Caller) -> None:
+async def test_all_validation_errors_are_reported_together(call: Caller) -> None:
     """10.3: the response lists every invalid field."""
-    answer = await call("PUT", "/api/v3/apps/shop", {"state": 1, "limit": -1, "x": 1})
-    pointers = [fault["pointer"] for fault in answer.error["errors"]]
+    response = await call("PUT", "/api/v3/apps/shop", {"state": 1, "limit": -1, "x": 1})
+    pointers = [error["pointer"] for error in response.error["errors"]]
     assert pointers == ["/state", "/limit", "/x"]
     body = {
         "label": "a.b",
@@ -246,22 +246,22 @@ async def test_all_faults_are_told_at_once(call: Caller) -> None:
         "origins": ["*", "https://a.example"],
         "labels": {"a b/~": "x", "[key]": "x", "c": "\u0007", "d": "x"},
     }
-    answer = await call("PUT", "/api/v3/apps/shop", body)
-    faults = {fault["pointer"]: fault["message"] for fault in answer.error["errors"]}
-    assert list(faults) == [
+    response = await call("PUT", "/api/v3/apps/shop", body)
+    messages = {error["pointer"]: error["message"] for error in response.error["errors"]}
+    assert list(messages) == [
         *("/label", "/hostnames/1", "/hostnames/2", "/state", "/origins/0"),
         *("/labels/a b~1~0", "/labels/[key]", "/labels/c"),
     ]
-    assert "wildcards are not allowed" in faults["/hostnames/2"]
-    assert answer.error["pointer"] == "/label"
-    assert answer.error["message"] == f"/label: {faults['/label']}"
-    wrong = {"key": "x", "apps": ["a\u0007", "b", ""], "expires": "soon", "y": 1}
-    answer = await call("PUT", "/api/v3/enrollments/east/shop-1", wrong)
-    assert [fault["pointer"] for fault in answer.error["errors"]] == [
+    assert "wildcards are not allowed" in messages["/hostnames/2"]
+    assert response.error["pointer"] == "/label"
+    assert response.error["message"] == f"/label: {messages['/label']}"
+    invalid_body = {"key": "x", "apps": ["a\u0007", "b", ""], "expires": "soon", "y": 1}
+    response = await call("PUT", "/api/v3/enrollments/east/shop-1", invalid_body)
+    assert [error["pointer"] for error in response.error["errors"]] == [
         *("/key", "/apps/0", "/apps/2", "/expires", "/y")
     ]
-    many = {"hostnames": ["x"] * 50}
-    assert len((await call("PUT", "/api/v3/apps/shop", many)).error["errors"]) == 20
+    many_errors = {"hostnames": ["x"] * 50}
+    assert len((await call("PUT", "/api/v3/apps/shop", many_errors)).error["errors"]) == 20
     assert call.store.writes == 0
 
 
@@ -277,35 +277,35 @@ async def test_all_faults_are_told_at_once(call: Caller) -> None:
         b'{"a": "\\ud800"}',
     ],
 )
-async def test_only_strict_json_is_taken(call: Caller, data: bytes) -> None:
+async def test_only_strict_json_is_accepted(call: Caller, data: bytes) -> None:
     """10.3: JSON that two parsers could interpret differently is rejected."""
-    answer = await call("PUT", "/api/v3/apps/shop", data=data)
-    assert (answer.status, answer.error["reason"]) == (400, "bad_body")
+    response = await call("PUT", "/api/v3/apps/shop", data=data)
+    assert (response.status, response.error["reason"]) == (400, "bad_body")
 
 
-async def test_bodies_are_bounded_and_of_one_kind(call: Caller) -> None:
+async def test_body_size_and_content_type_are_enforced(call: Caller) -> None:
     """10.3: an oversized body gets 413, and a non-JSON body gets 415."""
     large = b'{"labels": {"a": "%s"}}' % (b"x" * 66_000)
     assert (await call("PUT", "/api/v3/apps/shop", data=large)).status == 413
     for kind in ("text/plain", "application/merge-patch+json", "application/json; charset=latin1"):
-        answer = await call("PUT", "/api/v3/apps/shop", data=b"{}", Content_Type=kind)
-        assert (answer.status, answer.error["reason"]) == (415, "bad_content_type")
-    answer = await call("PUT", "/api/v3/apps/shop", data=b"{}", Content_Encoding="gzip")
-    assert answer.status in (400, 415)
+        response = await call("PUT", "/api/v3/apps/shop", data=b"{}", Content_Type=kind)
+        assert (response.status, response.error["reason"]) == (415, "bad_content_type")
+    response = await call("PUT", "/api/v3/apps/shop", data=b"{}", Content_Encoding="gzip")
+    assert response.status in (400, 415)
 
 
-async def test_one_name_one_app(call: Caller) -> None:
+async def test_a_name_belongs_to_one_app(call: Caller) -> None:
     """3.3, 7.3: claiming another app's label or hostname gets 409, which names that app."""
     await call("PUT", "/api/v3/apps/one", {"label": "shop", "hostnames": ["www.shop.example"]})
-    answer = await call("PUT", "/api/v3/apps/shop", {})
-    assert (answer.status, answer.error["reason"]) == (409, "name_taken")
-    assert (answer.error["holder"], answer.error["name"]) == ("one", "shop")
-    assert answer.error["pointer"] == "/label"
+    response = await call("PUT", "/api/v3/apps/shop", {})
+    assert (response.status, response.error["reason"]) == (409, "name_taken")
+    assert (response.error["holder"], response.error["name"]) == ("one", "shop")
+    assert response.error["pointer"] == "/label"
     body = {"label": "two", "hostnames": ["a.example", "WWW.shop.example"]}
-    answer = await call("PUT", "/api/v3/apps/two", body)
-    assert (answer.error["pointer"], answer.error["holder"]) == ("/hostnames/1", "one")
-    answer = await call("PUT", "/api/v3/apps/verify", {})
-    assert (answer.status, "holder" in answer.error) == (409, False)
+    response = await call("PUT", "/api/v3/apps/two", body)
+    assert (response.error["pointer"], response.error["holder"]) == ("/hostnames/1", "one")
+    response = await call("PUT", "/api/v3/apps/verify", {})
+    assert (response.status, "holder" in response.error) == (409, False)
     await call("DELETE", "/api/v3/apps/one")
     assert (await call("PUT", "/api/v3/apps/shop", {})).status == 201
 
@@ -313,57 +313,57 @@ async def test_one_name_one_app(call: Caller) -> None:
 # ---- conditions ----
 
 
-async def test_a_change_of_somebody_else_is_not_lost(call: Caller) -> None:
+async def test_if_match_prevents_lost_updates(call: Caller) -> None:
     """10.3: a write with a stale ETag gets 412 and changes nothing."""
-    first = (await call("PUT", "/api/v3/apps/shop", {"limit": 1})).fields["ETag"]
-    second = (await call("PUT", "/api/v3/apps/shop", {"limit": 2}, If_Match=first)).fields["ETag"]
+    first = (await call("PUT", "/api/v3/apps/shop", {"limit": 1})).headers["ETag"]
+    second = (await call("PUT", "/api/v3/apps/shop", {"limit": 2}, If_Match=first)).headers["ETag"]
     assert first != second
     for tag in (first, f"W/{second}", '"x"', f'"x", {first}'):
         for method, body in (("PUT", {"limit": 3}), ("DELETE", None)):
-            answer = await call(method, "/api/v3/apps/shop", body, If_Match=tag)
-            assert (answer.status, answer.error["reason"]) == (412, "precondition_failed")
+            response = await call(method, "/api/v3/apps/shop", body, If_Match=tag)
+            assert (response.status, response.error["reason"]) == (412, "precondition_failed")
     assert (await call("GET", "/api/v3/apps/shop")).body["limit"] == 2
     assert (await call("PUT", "/api/v3/apps/none", {}, If_Match="*")).status == 412
     assert (await call("DELETE", "/api/v3/apps/shop", If_Match=f'"x", {second}')).status == 204
 
 
-async def test_what_must_not_be_there_yet(call: Caller) -> None:
+async def test_if_none_match_creates_but_never_replaces(call: Caller) -> None:
     """10.3: If-None-Match: * registers and never replaces."""
     assert (await call("PUT", "/api/v3/apps/shop", {}, If_None_Match="*")).status == 201
     assert (await call("PUT", "/api/v3/apps/shop", {}, If_None_Match="*")).status == 412
 
 
-async def test_a_reader_that_has_it_gets_no_body(call: Caller) -> None:
+async def test_a_conditional_read_returns_304(call: Caller) -> None:
     """10.3: If-None-Match on a read: 304 with the ETag."""
-    tag = (await call("PUT", "/api/v3/apps/shop", {})).fields["ETag"]
+    tag = (await call("PUT", "/api/v3/apps/shop", {})).headers["ETag"]
     for given in (tag, f"W/{tag}", f'"x", {tag}', "*"):
-        answer = await call("GET", "/api/v3/apps/shop", If_None_Match=given)
-        assert (answer.status, answer.body, answer.fields["ETag"]) == (304, None, tag)
+        response = await call("GET", "/api/v3/apps/shop", If_None_Match=given)
+        assert (response.status, response.body, response.headers["ETag"]) == (304, None, tag)
     assert (await call("GET", "/api/v3/apps/shop", If_None_Match='"x"')).status == 200
 
 
 @pytest.mark.parametrize("given", ["5", '"5', "W/5", '"a" "b"', 'w/"5"', '"\\u00e4"x'])
-async def test_a_condition_that_is_none(call: Caller, given: str) -> None:
+async def test_a_malformed_precondition_is_rejected(call: Caller, given: str) -> None:
     """10.3: a malformed precondition gets 400 instead of being ignored."""
     await call("PUT", "/api/v3/apps/shop", {})
-    answer = await call("PUT", "/api/v3/apps/shop", {"limit": 1}, If_Match=given)
-    assert (answer.status, answer.error["parameter"]) == (400, "If-Match")
+    response = await call("PUT", "/api/v3/apps/shop", {"limit": 1}, If_Match=given)
+    assert (response.status, response.error["parameter"]) == (400, "If-Match")
 
 
-async def test_writers_at_the_same_time(call: Caller) -> None:
+async def test_concurrent_writes_are_atomic(call: Caller) -> None:
     """10.3: each of many concurrent changes is applied in full, or refused with 409 or 412."""
-    tag = (await call("PUT", "/api/v3/apps/shop", {})).fields["ETag"]
-    answers = await asyncio.gather(
+    tag = (await call("PUT", "/api/v3/apps/shop", {})).headers["ETag"]
+    responses = await asyncio.gather(
         *(call("PUT", "/api/v3/apps/shop", {"limit": n}, If_Match=tag) for n in range(1, 40))
     )
-    assert sorted(answer.status for answer in answers) == [200] + [412] * 38
-    answers = await asyncio.gather(
+    assert sorted(response.status for response in responses) == [200] + [412] * 38
+    responses = await asyncio.gather(
         *(call("PUT", "/api/v3/apps/shop", {"limit": n}) for n in range(100, 140))
     )
-    done = [answer for answer in answers if answer.status == 200]
-    assert done
-    assert {answer.status for answer in answers} <= {200, 409}
-    assert len({answer.body["etag"] for answer in done}) == len(done)
+    succeeded = [response for response in responses if response.status == 200]
+    assert succeeded
+    assert {response.status for response in responses} <= {200, 409}
+    assert len({response.body["etag"] for response in succeeded}) == len(succeeded)
     last = max(call.audit(), key=lambda line: int(line["after"]["etag"].partition("-")[0]))
     assert (await call("GET", "/api/v3/apps/shop")).body == last["after"]
 
@@ -371,19 +371,19 @@ async def test_writers_at_the_same_time(call: Caller) -> None:
 # ---- the store is unavailable ----
 
 
-async def test_reads_go_on_and_writes_are_refused_while_the_bus_is_away(call: Caller) -> None:
+async def test_reads_work_and_writes_fail_while_nats_is_down(call: Caller) -> None:
     """10.1, 11.2: writes get 503 with an explanation, and reads report their staleness."""
     await call("PUT", "/api/v3/apps/shop", {})
-    call.store.away = True
+    call.store.unavailable = True
     call.store.age = 42.7
     for method, body in (("PUT", {"limit": 1}), ("DELETE", None)):
-        answer = await call(method, "/api/v3/apps/shop", body)
-        assert (answer.status, answer.error["reason"]) == (503, "state_unavailable")
-        assert answer.fields["Retry-After"] == "1"
-        told = "the bus is away; the change was not stored: try again"
-        assert answer.error["message"] == told
+        response = await call(method, "/api/v3/apps/shop", body)
+        assert (response.status, response.error["reason"]) == (503, "state_unavailable")
+        assert response.headers["Retry-After"] == "1"
+        expected = "the bus is away; the change was not stored: try again"
+        assert response.error["message"] == expected
     read = await call("GET", "/api/v3/apps/shop")
-    assert (read.status, read.fields["Age"]) == (200, "42")
+    assert (read.status, read.headers["Age"]) == (200, "42")
     page = await call("GET", "/api/v3/apps")
     assert (page.status, page.body["age_seconds"]) == (200, 42.7)
     call.store.age = None
@@ -391,51 +391,51 @@ async def test_reads_go_on_and_writes_are_refused_while_the_bus_is_away(call: Ca
         assert (await call("GET", path)).error["reason"] == "state_unavailable"
         assert (await call("GET", path)).error["message"].endswith("; try again")
     for method, body in (("PUT", {"limit": 1}), ("DELETE", None)):
-        refused = await call(method, "/api/v3/apps/shop", body)
-        assert refused.error["message"].endswith("; the change was not stored: try again")
+        rejected = await call(method, "/api/v3/apps/shop", body)
+        assert rejected.error["message"].endswith("; the change was not stored: try again")
 
 
-async def test_a_write_whose_answer_was_lost(call: Caller) -> None:
+async def test_a_write_whose_acknowledgment_was_lost(call: Caller) -> None:
     """10.3: the error says that the change may have been stored and is safe to retry."""
 
-    async def lost(record: Record, expect: int | None = None) -> Any:
+    async def write_without_ack(record: Record, expect: int | None = None) -> Any:
         raise StateUnavailable("the answer was lost", sent=True)
 
-    call.store.write = lost  # type: ignore[method-assign]
-    answer = await call("PUT", "/api/v3/apps/shop", {})
-    told = "the answer was lost; the change may have been stored anyway: check, or send it again"
-    assert (answer.status, answer.error["message"]) == (503, told)
+    call.store.write = write_without_ack  # type: ignore[method-assign]
+    response = await call("PUT", "/api/v3/apps/shop", {})
+    expected = "the answer was lost; the change may have been stored anyway: check, or send it again"
+    assert (response.status, response.error["message"]) == (503, expected)
 
 
-async def test_a_conflict_that_does_not_end(call: Caller) -> None:
+async def test_a_persistent_conflict_is_reported(call: Caller) -> None:
     """10.3: a write that keeps conflicting fails and stores nothing."""
 
-    async def busy(record: Record, expect: int | None = None) -> Any:
+    async def write_with_conflict(record: Record, expect: int | None = None) -> Any:
         raise Conflict(7)
 
-    call.store.write = busy  # type: ignore[method-assign]
-    answer = await call("PUT", "/api/v3/apps/shop", {})
-    assert (answer.status, answer.error["reason"]) == (409, "conflict")
+    call.store.write = write_with_conflict  # type: ignore[method-assign]
+    response = await call("PUT", "/api/v3/apps/shop", {})
+    assert (response.status, response.error["reason"]) == (409, "conflict")
 
 
 # ---- lists ----
 
 
-async def test_lists_come_in_pages(call: Caller) -> None:
+async def test_lists_are_paginated(call: Caller) -> None:
     """10.3: lists are paginated by ID and can be filtered by state."""
     for number in range(25):
         state = "retired" if number % 5 == 0 else "active"
         await call("PUT", f"/api/v3/apps/app-{number:02d}", {"state": state})
     for query, expected in (("", 25), ("&state=retired", 5), ("&state=suspended", 0)):
-        seen: list[str] = []
+        app_ids: list[str] = []
         cursor: str | None = ""
         while cursor is not None:
             page = (await call("GET", f"/api/v3/apps?limit=4{query}&cursor={cursor}")).body
             assert len(page["apps"]) <= 4
-            seen += [app["app_id"] for app in page["apps"]]
+            app_ids += [app["app_id"] for app in page["apps"]]
             cursor = page["next_cursor"]
-        assert seen == sorted(seen)
-        assert len(seen) == expected
+        assert app_ids == sorted(app_ids)
+        assert len(app_ids) == expected
 
 
 @pytest.mark.parametrize(
@@ -448,29 +448,29 @@ async def test_lists_come_in_pages(call: Caller) -> None:
 )
 async def test_parameters_are_strict(call: Caller, query: str, parameter: str) -> None:
     """10.3: an unknown or malformed parameter gets a 400 that names it."""
-    answer = await call("GET", f"/api/v3/apps?{query}")
-    assert (answer.status, answer.error["reason"]) == (400, "bad_parameter")
-    assert answer.error["parameter"] == parameter
+    response = await call("GET", f"/api/v3/apps?{query}")
+    assert (response.status, response.error["reason"]) == (400, "bad_parameter")
+    assert response.error["parameter"] == parameter
 
 
 # ---- enrollments ----
 
 
-async def test_an_enrollment_is_made_read_listed_and_deleted(call: Caller) -> None:
+async def test_an_enrollment_is_created_read_listed_and_deleted(call: Caller) -> None:
     """1.4, 10.1: the API controls which hosts may serve which apps."""
     path = "/api/v3/enrollments/east/shop-1"
     body = {"key": KEY, "apps": ["shop", "shop-*"], "expires": "2027-01-31T13:00:00+01:00"}
-    made = await call("PUT", path, body)
-    assert made.status == 201
-    assert made.body["expires"] == "2027-01-31T12:00:00.000Z"
-    assert made.body["key_id"]
+    created = await call("PUT", path, body)
+    assert created.status == 201
+    assert created.body["expires"] == "2027-01-31T12:00:00.000Z"
+    assert created.body["key_id"]
     assert (await call("PUT", path, body)).status == 200
     assert call.store.writes == 1
     await call("PUT", "/api/v3/enrollments/west/shop-1", {"key": KEY, "apps": []})
     listed = (await call("GET", "/api/v3/enrollments?cluster=east")).body["enrollments"]
-    assert listed == [made.body]
+    assert listed == [created.body]
     assert len((await call("GET", "/api/v3/enrollments")).body["enrollments"]) == 2
-    assert (await call("DELETE", path, If_Match=made.fields["ETag"])).status == 204
+    assert (await call("DELETE", path, If_Match=created.headers["ETag"])).status == 204
     assert (await call("GET", path)).error["reason"] == "unknown_enrollment"
 
 
@@ -488,23 +488,23 @@ async def test_an_enrollment_is_made_read_listed_and_deleted(call: Caller) -> No
         ({"key": KEY, "apps": [], "expires": 1}, "/expires"),
     ],
 )
-async def test_an_enrollment_that_is_none(call: Caller, body: Any, pointer: str) -> None:
+async def test_invalid_enrollments_are_rejected(call: Caller, body: Any, pointer: str) -> None:
     """1.4, 2.4: small-order keys and other errors are rejected with a pointer to the field."""
-    answer = await call("PUT", "/api/v3/enrollments/east/shop-1", body)
-    assert (answer.status, answer.error["pointer"]) == (400, pointer)
+    response = await call("PUT", "/api/v3/enrollments/east/shop-1", body)
+    assert (response.status, response.error["pointer"]) == (400, pointer)
 
 
 @pytest.mark.parametrize("path", ["a.b/h", "a/h*", "a/h%3E", "a/-h", "x%20y/h"])
 async def test_ids_are_checked_before_use(call: Caller, path: str) -> None:
     """Ids: IDs are used in NATS subjects, where `*`, `>` and `.` have special meanings."""
-    answer = await call("PUT", f"/api/v3/enrollments/{path}", {"key": KEY, "apps": []})
-    assert (answer.status, answer.error["reason"]) == (400, "bad_parameter")
+    response = await call("PUT", f"/api/v3/enrollments/{path}", {"key": KEY, "apps": []})
+    assert (response.status, response.error["reason"]) == (400, "bad_parameter")
 
 
 # ---- the audit log ----
 
 
-async def test_each_change_is_one_line(call: Caller) -> None:
+async def test_each_change_writes_one_audit_line(call: Caller) -> None:
     """10.1: an entry has the caller, the action, and the record before and after."""
     await call("PUT", "/api/v3/apps/shop", {"limit": 1}, X_Request_Id="r1")
     await call("PUT", "/api/v3/apps/shop", {"limit": 2})
@@ -522,10 +522,10 @@ async def test_each_change_is_one_line(call: Caller) -> None:
     assert call.token not in call.log.read_text()
 
 
-async def test_an_audit_log_that_cannot_be_written_holds_nothing_up(tmp_path: Path) -> None:
+async def test_an_unwritable_audit_log_does_not_block_changes(tmp_path: Path) -> None:
     """10.1: the lost entry is counted, and the change still applies."""
     audit = Audit(str(tmp_path / "none" / "audit"), "g1", "east")
-    await audit.note(Operator.caller, "r", "app.create", {"app_id": "a"}, None, {})
+    await audit.record(Operator.caller, "r", "app.create", {"app_id": "a"}, None, {})
     audit.close()
     assert (audit.written, audit.lost) == (0, 1)
 
@@ -533,7 +533,7 @@ async def test_an_audit_log_that_cannot_be_written_holds_nothing_up(tmp_path: Pa
 async def test_a_line_of_the_audit_log_is_bounded(tmp_path: Path) -> None:
     """10.1: an oversized record is logged without its content."""
     audit = Audit(str(tmp_path / "audit"), "g1", "east")
-    await audit.note(Operator.caller, "r", "app.create", {"app_id": "a"}, None, "x" * 70_000)
+    await audit.record(Operator.caller, "r", "app.create", {"app_id": "a"}, None, "x" * 70_000)
     audit.close()
     line = json.loads((tmp_path / "audit").read_text())
     assert (line["after"], line["truncated"]) == (None, True)
@@ -557,44 +557,44 @@ async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
     assert (await call("PUT", path, RULES)).error["reason"] == "unknown_app"
     await call("PUT", "/api/v3/apps/shop", {"tenant": "t1"})
     await call("PUT", "/api/v3/apps/checkout", {"tenant": "t2"})
-    refused = await call("PUT", path, RULES)
-    assert (refused.status, refused.error["pointer"]) == (400, "/upstreams/pay/app")
+    rejected = await call("PUT", path, RULES)
+    assert (rejected.status, rejected.error["pointer"]) == (400, "/upstreams/pay/app")
     await call("PUT", "/api/v3/apps/checkout", {"tenant": "t1"})
     written = await call("PUT", path, RULES)
     assert written.status == 201
-    assert [(one["route"], one["hidden_by"]) for one in written.body["advice"]] == [("api", "down")]
+    assert [(warning["route"], warning["hidden_by"]) for warning in written.body["advice"]] == [("api", "down")]
     read = await call("GET", path)
     assert read.body == RULES
-    same = await call("PUT", path, RULES, If_Match=read.fields["ETag"])
-    assert (same.status, same.fields["ETag"]) == (200, read.fields["ETag"])
+    unchanged = await call("PUT", path, RULES, If_Match=read.headers["ETag"])
+    assert (unchanged.status, unchanged.headers["ETag"]) == (200, read.headers["ETag"])
     assert (await call("PUT", path, {}, If_Match='"1-0"')).status == 412
     assert "secret" not in call.log.read_text()
     assert (await call("DELETE", path)).status == 204
     assert (await call("GET", path)).status == 404
 
 
-async def test_what_may_not_be_meant_is_told(call: Caller) -> None:
+async def test_likely_mistakes_produce_warnings(call: Caller) -> None:
     """15.8: covers another router's variable syntax, unmatched requests and a missing plugin."""
     await call("PUT", "/api/v3/apps/shop", {})
     plugins = [{"python": {"file": "door.py"}}]
     rules = {"routes": [{"name": "item", "match": [{"path": "/a/:id"}]}], "plugins": plugins}
     written = await call("PUT", "/api/v3/apps/shop/rules", rules)
-    assert [one["route"] for one in written.body["advice"]] == ["item", None, None]
+    assert [warning["route"] for warning in written.body["advice"]] == ["item", None, None]
     assert "404" in written.body["advice"][1]["message"]
     written = await call("PUT", "/api/v3/plugins", {"plugins": plugins})
     assert "door.py" in written.body["advice"][0]["message"]
 
 
-async def test_all_faults_of_rules_are_told(call: Caller) -> None:
+async def test_all_errors_in_rules_are_reported(call: Caller) -> None:
     """15.8: each error has a pointer."""
     routes = [{"name": "A b", "match": [{"path": "/a*"}]}, {"plugins": [{"cors": {}}]}]
     await call("PUT", "/api/v3/apps/shop", {})
-    refused = await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})
-    assert [fault["pointer"] for fault in refused.error["errors"]] == [
+    rejected = await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})
+    assert [error["pointer"] for error in rejected.error["errors"]] == [
         *("/routes/0/name", "/routes/0/match/0/path", "/routes/1", "/routes/1/plugins/0"),
     ]
-    refused = await call("PUT", "/api/v3/apps/shop/rules", data=b'{"routes": [], "routes": []}')
-    assert refused.error["reason"] == "bad_body"
+    rejected = await call("PUT", "/api/v3/apps/shop/rules", data=b'{"routes": [], "routes": []}')
+    assert rejected.error["reason"] == "bad_body"
 
 
 async def test_rules_may_be_toml(call: Caller) -> None:
@@ -618,8 +618,8 @@ async def test_toml_that_no_gateway_could_read_is_refused(call: Caller, value: s
     await call("PUT", "/api/v3/apps/shop", {})
     text = f"plugins = [{{python = {{file = 'a.py', settings = {{a = {value}}}}}}}]".encode()
     kind = {"Content_Type": "application/toml"}
-    refused = await call("PUT", "/api/v3/apps/shop/rules", data=text, **kind)
-    assert (refused.status, refused.body["error"]["reason"]) == (400, "bad_body")
+    rejected = await call("PUT", "/api/v3/apps/shop/rules", data=text, **kind)
+    assert (rejected.status, rejected.body["error"]["reason"]) == (400, "bad_body")
 
 
 async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
@@ -632,11 +632,11 @@ async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
         assert (await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})).status < 300
         assert (await call("GET", "/api/v3/apps/shop/rules")).body == {"routes": routes}
         parts = [
-            key for key in dict(desired.desired.records.items()) if key.startswith("ruleparts")
+            key for key in dict(desired.state.records.items()) if key.startswith("ruleparts")
         ]
         assert len(parts) == {3_000: 1, 4_000: 1, 1: 0}[size]
     await call("DELETE", "/api/v3/apps/shop")
-    assert get_rules(desired.desired, "shop") is None
+    assert get_rules(desired.state, "shop") is None
 
 
 async def test_a_refused_deletion_deletes_nothing(call: Caller) -> None:

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from smartgw.base.jwks import MAX_JWKS_BYTES
 from smartgw.base.settings.core import AuthConfig
-from smartgw.control.api.authentication import LEAST_SECONDS, Credentials, IssuerKeys, Operator
+from smartgw.control.api.authentication import MIN_RELOAD_SECONDS, Credentials, IssuerKeys, Operator
 from smartgw.proxy.auth.jwt import Refusal, Role
 from tests.support.api import issuer as issuing
 from tests.support.api.server import serving
@@ -23,12 +23,12 @@ from tests.support.reported_errors import told as faults_told
 
 @asynccontextmanager
 async def credentials(auth: AuthConfig) -> AsyncIterator[Credentials]:
-    made = Credentials(auth, Operator())
-    made.start()
+    verifier = Credentials(auth, Operator())
+    verifier.start()
     try:
-        yield made
+        yield verifier
     finally:
-        await made.stop()
+        await verifier.stop()
 
 
 async def eventually(condition: Callable[[], object]) -> None:
@@ -39,85 +39,85 @@ async def eventually(condition: Callable[[], object]) -> None:
     raise AssertionError("not within 5 s")
 
 
-@pytest.mark.parametrize("kind", issuing.forged())
-async def test_everybody_but_services_is_nobody(kind: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", issuing.forged_credentials())
+async def test_only_service_credentials_are_accepted(kind: str, tmp_path: Path) -> None:
     """10.1: control takes service credentials only, sessions are refused too."""
-    async with credentials(issuing.auth(tmp_path)) as made:
-        assert await made.service(issuing.forged()[kind], internal=True) is None
-        assert sum(made.refused.values()) == 1
-        service = await made.service([f"Bearer {issuing.token()}"], internal=False)
+    async with credentials(issuing.auth(tmp_path)) as verifier:
+        assert await verifier.service(issuing.forged_credentials()[kind], internal=True) is None
+        assert sum(verifier.refused.values()) == 1
+        service = await verifier.service([f"Bearer {issuing.token()}"], internal=False)
         assert service is not None
         assert (service.role, service.subject) == (Role.SERVICE, "tests")
 
 
 async def test_a_session_is_known_where_sessions_may_call(tmp_path: Path) -> None:
     """10.2: sessions and services are tokens of the configured issuers."""
-    async with credentials(issuing.auth(tmp_path)) as made:
-        caller = await made.caller([f"Bearer {issuing.token('session', sid='s1')}"])
+    async with credentials(issuing.auth(tmp_path)) as verifier:
+        caller = await verifier.caller([f"Bearer {issuing.token('session', sid='s1')}"])
         assert caller is not None
         assert (caller.role, caller.session_id) == (Role.SESSION, "s1")
-        assert made.refused.total() == 0
+        assert verifier.refused.total() == 0
 
 
-async def test_no_token_stands_in_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_tokens_are_never_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """10.2: a rejection is counted and logged by reason, without any part of the token."""
     caplog.set_level(logging.DEBUG)
-    async with credentials(issuing.auth(tmp_path)) as made:
-        for fields in issuing.forged().values():
-            await made.service(fields, internal=True)
+    async with credentials(issuing.auth(tmp_path)) as verifier:
+        for fields in issuing.forged_credentials().values():
+            await verifier.service(fields, internal=True)
     assert "expired" in caplog.text
-    for fields in issuing.forged().values():
+    for fields in issuing.forged_credentials().values():
         for part in ".".join(fields).removeprefix("Bearer ").split("."):
             assert len(part) < 8 or part not in caplog.text
 
 
-async def test_what_is_missing_is_not_malformed(
+async def test_missing_credentials_are_not_reported_as_malformed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """10.2: missing credentials have their own reason and are not logged as a warning."""
     caplog.set_level(logging.INFO, "smartgw.control.api.authentication")
-    async with credentials(issuing.auth(tmp_path)) as made:
+    async with credentials(issuing.auth(tmp_path)) as verifier:
         for internal in (True, False):
-            assert await made.service([], internal=internal) is None
-        assert await made.caller([]) is None
-        assert made.refused[Refusal.MISSING] == made.refused.total() == 3
-        found = [(each.levelname, each.getMessage()) for each in caplog.records]
-        assert found == [("INFO", "API: rejected a credential: missing")]
-        await made.caller(["Basic x"])
+            assert await verifier.service([], internal=internal) is None
+        assert await verifier.caller([]) is None
+        assert verifier.refused[Refusal.MISSING] == verifier.refused.total() == 3
+        logged = [(record.levelname, record.getMessage()) for record in caplog.records]
+        assert logged == [("INFO", "API: rejected a credential: missing")]
+        await verifier.caller(["Basic x"])
         assert caplog.records[-1].levelname == "WARNING"
         assert "malformed" in caplog.records[-1].getMessage()
 
 
-async def test_without_issuers_nobody_counts_but_the_operator() -> None:
+async def test_without_issuers_only_the_operator_is_accepted() -> None:
     """10.1: the API is closed by default, so every token is rejected without issuers."""
-    async with credentials(AuthConfig()) as made:
-        assert await made.service([f"Bearer {issuing.token()}"], internal=True) is None
-        assert made.refused[Refusal.UNKNOWN_ISSUER] == 1
+    async with credentials(AuthConfig()) as verifier:
+        assert await verifier.service([f"Bearer {issuing.token()}"], internal=True) is None
+        assert verifier.refused[Refusal.UNKNOWN_ISSUER] == 1
 
 
 # ---- the operator ----
 
 
-async def test_the_operator_is_who_can_read_the_file(tmp_path: Path) -> None:
+async def test_the_token_file_authenticates_the_operator(tmp_path: Path) -> None:
     """10.1: the local operator token is valid only on the internal listener."""
-    async with credentials(AuthConfig()) as made:
-        made.operator.write([tmp_path / "state"], "127.0.0.1:9080")
-        path = made.operator.path
+    async with credentials(AuthConfig()) as verifier:
+        verifier.operator.write([tmp_path / "state"], "127.0.0.1:9080")
+        path = verifier.operator.path
         assert path is not None
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
         assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
         written = json.loads(path.read_text())
         assert written["endpoint"] == "127.0.0.1:9080"
         field = f"Bearer {written['token']}"
-        assert await made.service([field], internal=True) == made.operator.caller
-        assert await made.service([field], internal=False) is None
-        for wrong in ([], [field[:-1]], [field + "x"], [field, field], ["Bearer \udcff"]):
-            assert await made.service(wrong, internal=True) is None
-        made.operator.remove()
+        assert await verifier.service([field], internal=True) == verifier.operator.caller
+        assert await verifier.service([field], internal=False) is None
+        for invalid_headers in ([], [field[:-1]], [field + "x"], [field, field], ["Bearer \udcff"]):
+            assert await verifier.service(invalid_headers, internal=True) is None
+        verifier.operator.remove()
         assert not path.exists()
 
 
-def test_the_file_of_the_next_generation_stays(tmp_path: Path) -> None:
+def test_the_next_generations_token_file_is_preserved(tmp_path: Path) -> None:
     """11.1: an exiting generation does not delete the file that its successor wrote."""
     old, new = Operator(), Operator()
     old.write([tmp_path], "127.0.0.1:9080")
@@ -125,10 +125,10 @@ def test_the_file_of_the_next_generation_stays(tmp_path: Path) -> None:
     old.remove()
     assert new.path is not None
     assert new.path.exists()
-    assert not new.holds([f"Bearer {json.loads(new.path.read_text())['endpoint']}"])
+    assert not new.matches([f"Bearer {json.loads(new.path.read_text())['endpoint']}"])
 
 
-def test_a_folder_that_takes_no_file_is_passed_over(
+def test_an_unwritable_directory_is_skipped(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """10.1: a full or read-only disk moves the token file elsewhere without failing startup."""
@@ -143,7 +143,7 @@ def test_a_folder_that_takes_no_file_is_passed_over(
 # ---- key sources ----
 
 
-async def test_a_changed_file_counts_soon(
+async def test_a_changed_key_file_is_reloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """10.2: keys rotate without a restart, and an invalid file keeps the previous keys."""
@@ -152,25 +152,25 @@ async def test_a_changed_file_counts_soon(
     path = auth.issuer[0].jwks_file
     assert path is not None
     field = [f"Bearer {issuing.token(kid='k2')}"]
-    async with credentials(auth) as made:
-        await made.service(field, internal=False)
+    async with credentials(auth) as verifier:
+        await verifier.service(field, internal=False)
         path.write_bytes(issuing.key_set("k1", "k2"))
         for _ in range(500):
-            if await made.service(field, internal=False):
+            if await verifier.service(field, internal=False):
                 break
             await asyncio.sleep(0.01)
         else:
             pytest.fail("the new key does not count")
         path.write_text("{")
-        await eventually(lambda: list(made.faults()))
-        assert "not a JWK set" in faults_told(made.faults())[0]
-        assert await made.service(field, internal=False)
+        await eventually(lambda: list(verifier.findings()))
+        assert "not a JWK set" in faults_told(verifier.findings())[0]
+        assert await verifier.service(field, internal=False)
         os.unlink(path)
-        await eventually(lambda: "No such file" in faults_told(made.faults())[0])
-        assert await made.service(field, internal=False)
+        await eventually(lambda: "No such file" in faults_told(verifier.findings())[0])
+        assert await verifier.service(field, internal=False)
         path.write_bytes(issuing.key_set("k1"))
-        await eventually(lambda: not list(made.faults()))
-        assert await made.service(field, internal=False) is None
+        await eventually(lambda: not list(verifier.findings()))
+        assert await verifier.service(field, internal=False) is None
     assert "still using the previous keys" in caplog.text
 
 
@@ -178,12 +178,12 @@ class Endpoint:
     """A JWKS URL that has a configurable response and counts its requests."""
 
     def __init__(self) -> None:
-        self.asked = 0
+        self.request_count = 0
         self.body = issuing.key_set("k1")
         self.status = 200
 
     async def answer(self, request: web.Request) -> web.Response:
-        self.asked += 1
+        self.request_count += 1
         fields = {"Location": "/elsewhere"} if self.status == 302 else {}
         return web.Response(body=self.body, status=self.status, headers=fields)
 
@@ -195,31 +195,31 @@ class Endpoint:
             yield f"http://{address}/jwks"
 
 
-def by_url(url: str) -> AuthConfig:
+def auth_with_jwks_url(url: str) -> AuthConfig:
     return AuthConfig.model_validate(
         {"issuer": [{"issuer": issuing.NAME, "jwks_url": url, "roles": ["service", "session"]}]}
     )
 
 
-async def test_an_unknown_key_has_the_url_asked_once_in_a_while() -> None:
+async def test_an_unknown_key_triggers_a_rate_limited_fetch() -> None:
     """10.2: a rotated key works on first use, but clients cannot force constant fetches."""
     endpoint = Endpoint()
-    async with endpoint.serving() as url, credentials(by_url(url)) as made:
-        await eventually(lambda: endpoint.asked)
-        (source,) = made._sources.values()
+    async with endpoint.serving() as url, credentials(auth_with_jwks_url(url)) as verifier:
+        await eventually(lambda: endpoint.request_count)
+        (source,) = verifier._sources.values()
         await eventually(lambda: source.keys.named)
-        now = source._asked_at
-        source._clock = lambda: now + LEAST_SECONDS
+        now = source._last_read_at
+        source._clock = lambda: now + MIN_RELOAD_SECONDS
         endpoint.body = issuing.key_set("k2")
         callers = await asyncio.gather(
-            *(made.service([f"Bearer {issuing.token(kid='k2')}"], internal=False) for _ in range(9))
+            *(verifier.service([f"Bearer {issuing.token(kid='k2')}"], internal=False) for _ in range(9))
         )
         assert all(callers)
-        assert endpoint.asked == 2
+        assert endpoint.request_count == 2
         for number in range(9):
             field = f"Bearer {issuing.token(kid=f'x{number}')}"
-            assert await made.service([field], internal=False) is None
-        assert endpoint.asked == 2
+            assert await verifier.service([field], internal=False) is None
+        assert endpoint.request_count == 2
 
 
 @pytest.mark.parametrize(
@@ -231,7 +231,7 @@ async def test_an_unknown_key_has_the_url_asked_once_in_a_while() -> None:
         (200, b"<html>", "not a JWK set"),
     ],
 )
-async def test_a_url_that_gives_no_keys(status: int, body: bytes, said: str) -> None:
+async def test_a_bad_jwks_response_keeps_the_previous_keys(status: int, body: bytes, said: str) -> None:
     """10.2: redirects are not followed, and the response size is bounded."""
     endpoint = Endpoint()
     async with endpoint.serving() as url:
@@ -241,9 +241,9 @@ async def test_a_url_that_gives_no_keys(status: int, body: bytes, said: str) -> 
         assert set(keys.named) == {"k1"}
         endpoint.status = status
         endpoint.body = body
-        source._asked_at = float("-inf")
+        source._last_read_at = float("-inf")
         assert await source.renew()
-        assert said in source.fault
+        assert said in source.error
         assert source.keys is keys
         await source.stop()
 
@@ -257,7 +257,7 @@ async def test_a_url_that_gives_no_keys(status: int, body: bytes, said: str) -> 
         ({"jwks_uri": None}, "has no https jwks_uri"),
     ],
 )
-async def test_an_issuer_names_its_keys_itself(changes: dict[str, str], said: str) -> None:
+async def test_the_jwks_url_is_discovered_from_the_issuer(changes: dict[str, str], said: str) -> None:
     """14.7: the discovery document must name the same issuer, and keys require HTTPS."""
 
     async def describe(request: web.Request) -> web.Response:
@@ -275,29 +275,29 @@ async def test_an_issuer_names_its_keys_itself(changes: dict[str, str], said: st
         auth = AuthConfig.model_validate({"issuer": [{"issuer": issuer, "roles": ["caller"]}]})
         source = IssuerKeys(auth.issuer[0].issuer, None, None)
         assert await source.renew()
-        assert said in source.fault
+        assert said in source.error
         assert bool(source.keys.named) == (not said)
         await source.stop()
 
 
-async def test_a_url_that_nobody_answers() -> None:
+async def test_an_unreachable_jwks_url_is_reported() -> None:
     """10.2: an unavailable issuer is reported and blocks nothing."""
     source = IssuerKeys(issuing.NAME, None, "http://127.0.0.1:1/jwks")
     assert await source.renew()
-    assert "cannot be fetched" in source.fault
+    assert "cannot be fetched" in source.error
     assert not await source.renew()
 
 
-async def test_other_issuers_come_into_force_with_a_reload(tmp_path: Path) -> None:
+async def test_a_reload_applies_new_issuers(tmp_path: Path) -> None:
     """11.1: issuers can change at run time, and unchanged issuers keep their keys."""
     field = [f"Bearer {issuing.token()}"]
     auth = issuing.auth(tmp_path)
-    async with credentials(auth) as made:
-        before = made._sources[issuing.NAME]
-        await made.configure(auth.model_copy(update={"max_clock_skew": 5.0}))
-        assert made._sources[issuing.NAME] is before
-        assert await made.service(field, internal=False)
-        await made.configure(AuthConfig())
-        assert await made.service(field, internal=False) is None
-        await made.configure(auth)
-        assert await made.service(field, internal=False)
+    async with credentials(auth) as verifier:
+        before = verifier._sources[issuing.NAME]
+        await verifier.configure(auth.model_copy(update={"max_clock_skew": 5.0}))
+        assert verifier._sources[issuing.NAME] is before
+        assert await verifier.service(field, internal=False)
+        await verifier.configure(AuthConfig())
+        assert await verifier.service(field, internal=False) is None
+        await verifier.configure(auth)
+        assert await verifier.service(field, internal=False)

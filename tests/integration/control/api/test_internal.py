@@ -15,7 +15,7 @@ from smartgw.base.readiness import Phase
 from smartgw.control.api import operations
 from smartgw.control.health import api as observed
 from smartgw.features.hosts.api import hosts
-from tests.support.api.fakes import FakeGateway, FakeHost, FakeReadiness, api_of
+from tests.support.api.fakes import FakeGateway, FakeHost, FakeReadiness, make_fake_api
 from tests.support.api.server import serving
 from tests.support.servers import PATIENCE
 
@@ -56,20 +56,20 @@ class Api:
 
 @pytest.fixture
 async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Api]:
-    stopped = SimpleNamespace(monotonic=lambda: 100.0, time=lambda: 1_700_000_000.0)
-    monkeypatch.setattr(observed, "time", stopped)
-    monkeypatch.setattr(hosts, "time", stopped)
+    frozen_clock = SimpleNamespace(monotonic=lambda: 100.0, time=lambda: 1_700_000_000.0)
+    monkeypatch.setattr(observed, "time", frozen_clock)
+    monkeypatch.setattr(hosts, "time", frozen_clock)
     gateway = FakeGateway()
-    made, credentials = api_of(gateway)
+    control_api, credentials = make_fake_api(gateway)
     credentials.operator.write([tmp_path], "127.0.0.1:9080")
     token = json.loads((tmp_path / "operator.json").read_text())["token"]
-    async with serving(made.internal("gw.internal")) as address, ClientSession() as session:
+    async with serving(control_api.internal("gw.internal")) as address, ClientSession() as session:
         yield Api(session, f"http://{address}", gateway, token)
 
 
 async def test_healthz_says_alive(api: Api) -> None:
     """11.3: `/healthz` reports liveness regardless of readiness."""
-    api.gateway.now_ready = FakeReadiness(False, ("bus",))
+    api.gateway.current_readiness = FakeReadiness(False, ("bus",))
     status, headers, body = await api.call("/healthz")
     assert (status, body) == (200, {"status": "alive"})
     assert headers["Cache-Control"] == "no-store"
@@ -77,12 +77,12 @@ async def test_healthz_says_alive(api: Api) -> None:
 
 async def test_readyz_says_what_is_missing_and_what_is_degraded(api: Api) -> None:
     """11.3: `/readyz` lists missing and degraded components."""
-    api.gateway.now_ready = FakeReadiness(True, (), ("bus: away for 3 s",))
+    api.gateway.current_readiness = FakeReadiness(True, (), ("bus: away for 3 s",))
     assert (await api.call("/readyz"))[::2] == (
         200,
         {"ready": True, "missing": [], "degraded": ["bus: away for 3 s"], "state": None},
     )
-    api.gateway.now_ready = FakeReadiness(False, ("table",), ())
+    api.gateway.current_readiness = FakeReadiness(False, ("table",), ())
     assert (await api.call("/readyz"))[::2] == (
         503,
         {"ready": False, "missing": ["table"], "degraded": [], "state": None},
@@ -145,16 +145,16 @@ async def test_a_host_is_shown_in_full(api: Api) -> None:
     }
 
 
-async def test_pages_follow_one_another_and_miss_nobody(api: Api) -> None:
+async def test_pagination_returns_every_host(api: Api) -> None:
     """10.3: lists that can grow are paginated."""
     api.gateway.all_hosts = [FakeHost(f"h{n:03d}", verified_at=None) for n in reversed(range(25))]
-    seen: list[str] = []
+    host_ids: list[str] = []
     cursor: str | None = ""
     while cursor is not None:
         _, _, body = await api.call(f"/api/v3/hosts?limit=10&cursor={cursor}")
-        seen += [host["host_id"] for host in body["hosts"]]
+        host_ids += [host["host_id"] for host in body["hosts"]]
         cursor = body["next_cursor"]
-    assert seen == [f"h{n:03d}" for n in range(25)]
+    assert host_ids == [f"h{n:03d}" for n in range(25)]
 
 
 async def test_status_counts_hosts_and_apps(api: Api) -> None:
@@ -195,8 +195,8 @@ async def test_errors_have_one_shape(
     api: Api, method: str, path: str, status: int, reason: str
 ) -> None:
     """10.3: all errors share one format and repeat the request ID from the header."""
-    got, headers, body = await api.call(path, method=method, headers={"X-Request-Id": "r:1"})
-    assert got == status
+    actual_status, headers, body = await api.call(path, method=method, headers={"X-Request-Id": "r:1"})
+    assert actual_status == status
     assert headers["X-Request-Id"] == "r:1"
     assert set(body) == {"error"}
     assert set(body["error"]) - {"parameter"} == {"status", "reason", "message", "request_id"}
@@ -204,7 +204,7 @@ async def test_errors_have_one_shape(
     assert (body["error"]["reason"], body["error"]["request_id"]) == (reason, "r:1")
 
 
-async def test_a_fault_of_our_own_tells_nothing_but_its_request_id(
+async def test_an_internal_error_reveals_only_the_request_id(
     api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
     """3.10, 10.3: an internal error is a standard 500, and the details are only logged."""
@@ -222,7 +222,7 @@ async def test_drain_and_undo(api: Api) -> None:
     assert (await api.drain())[2] == {"phase": "unready"}
     undo = '{"undo": true}'
     assert (await api.drain(undo))[2] == {"phase": "serving"}
-    api.gateway.leaving.final = True
+    api.gateway.drain.final = True
     status, _, answer = await api.drain(undo)
     assert (status, answer["error"]["reason"]) == (409, "shutting_down")
 
@@ -239,20 +239,20 @@ async def test_drain_of_a_host(api: Api) -> None:
         "shared": False,
         "pending": [],
     }
-    status, _, answered = await api.drain('{"host": "h2"}')
-    assert (status, answered["error"]["reason"]) == (404, "unknown_host")
+    status, _, response_body = await api.drain('{"host": "h2"}')
+    assert (status, response_body["error"]["reason"]) == (404, "unknown_host")
 
 
 @pytest.mark.parametrize("body", ["[]", "{", '{"hosts": "h1"}', '{"undo": 1}', '{"host": 1}'])
-async def test_a_drain_that_is_none(api: Api, body: str) -> None:
+async def test_an_invalid_drain_request_is_rejected(api: Api, body: str) -> None:
     """10.3: an invalid body gets 400 and changes nothing."""
     status, _, answer = await api.drain(body)
     assert (status, answer["error"]["reason"]) == (400, "bad_body")
-    assert api.gateway.leaving.phase is Phase.SERVING
+    assert api.gateway.drain.phase is Phase.SERVING
 
 
 @pytest.mark.parametrize("path", ["/metrics", "/api/v3/status"])
-async def test_numbers_are_of_now(api: Api, path: str) -> None:
+async def test_status_and_metrics_are_current(api: Api, path: str) -> None:
     """11.1: all processes are queried before status or metrics are returned."""
     await api.call(path)
     assert api.gateway.refreshed == 1
@@ -267,23 +267,23 @@ async def test_numbers_are_of_now(api: Api, path: str) -> None:
         "text/plain; application/json",
     ],
 )
-async def test_a_form_of_a_web_page_drains_nothing(api: Api, content_type: str) -> None:
+async def test_an_html_form_cannot_drain_the_gateway(api: Api, content_type: str) -> None:
     """11.3: a request that browsers send without a preflight changes nothing."""
     fields = {"Content-Type": content_type}
     status, _, answer = await api.call("/api/v3/drain", method="POST", headers=fields, body="{}")
     assert (status, answer["error"]["reason"]) == (415, "bad_content_type")
-    assert api.gateway.leaving.phase is Phase.SERVING
+    assert api.gateway.drain.phase is Phase.SERVING
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:9080"])
 @pytest.mark.parametrize("path", ["/api/v3/drain", "/api/v3/hosts", "/healthz"])
-async def test_no_web_page_is_answered(api: Api, origin: str, path: str) -> None:
+async def test_browser_requests_are_rejected(api: Api, origin: str, path: str) -> None:
     """11.3: the internal listener is for programs, and an Origin header implies a browser."""
     fields = {"Content-Type": "application/json", "Origin": origin}
     method = "POST" if path.endswith("drain") else "GET"
     status, _, answer = await api.call(path, method=method, headers=fields)
     assert (status, answer["error"]["reason"]) == (403, "origin_not_allowed")
-    assert api.gateway.leaving.phase is Phase.SERVING
+    assert api.gateway.drain.phase is Phase.SERVING
 
 
 @pytest.mark.parametrize(
@@ -295,17 +295,17 @@ async def test_no_web_page_is_answered(api: Api, origin: str, path: str) -> None
         *(("localhost.evil.example:9080", 403), ("[::1].evil.example", 403), ("", 403)),
     ],
 )
-async def test_no_name_turned_to_our_address_reaches_us(
+async def test_dns_rebinding_is_blocked(
     api: Api, hostname: str, status: int
 ) -> None:
     """11.3: a site that points its hostname at the gateway's address can read nothing."""
-    got, _, answer = await api.call("/api/v3/status", headers={"Host": hostname})
-    assert got == status
-    if got != 200:
+    actual_status, _, answer = await api.call("/api/v3/status", headers={"Host": hostname})
+    assert actual_status == status
+    if actual_status != 200:
         assert answer["error"]["reason"] == "host_not_allowed"
 
 
-async def test_a_request_id_that_is_no_text(api: Api) -> None:
+async def test_a_binary_request_id_is_replaced(api: Api) -> None:
     """3.5: a malformed request ID is replaced, whatever bytes it contains."""
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     writer.write(b"GET /healthz HTTP/1.0\r\nX-Request-Id: a\xffb\r\n\r\n")
@@ -326,7 +326,7 @@ async def test_a_request_id_that_is_no_text(api: Api) -> None:
     ],
     ids=["target", "field", "nonsense", "tls", "length"],
 )
-async def test_what_is_no_request(api: Api, head: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_malformed_request_gets_a_standard_error(api: Api, head: bytes, caplog: pytest.LogCaptureFixture) -> None:
     """10.3: an unparsable request gets the usual error format and does not flood the log."""
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     writer.write(head)
@@ -340,7 +340,7 @@ async def test_what_is_no_request(api: Api, head: bytes, caplog: pytest.LogCaptu
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/api/v3/status", "/api/v3/drain", "/nothing"])
-async def test_a_body_that_nobody_reads_is_no_line_of_the_log(
+async def test_a_corrupt_compressed_body_logs_no_error(
     api: Api, path: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """10.3: bodies are not decompressed, which prevents decompression bombs and log flooding."""
@@ -350,11 +350,11 @@ async def test_a_body_that_nobody_reads_is_no_line_of_the_log(
         status, _, _ = await api.call(path, method=method, headers=fields, body="no gzip" * 9)
         assert status in (200, 401, 404, 405)
     assert (await api.call("/healthz"))[0] == 200
-    assert [one for one in caplog.records if one.levelname == "ERROR"] == []
+    assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
 @pytest.mark.parametrize("ends", ["goes", "waits", "lies"])
-async def test_a_body_that_never_comes_whole(
+async def test_an_incomplete_body_is_not_an_internal_error(
     api: Api, ends: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """10.3: a client that disconnects causes no error, and one that stalls times out."""
@@ -374,4 +374,4 @@ async def test_a_body_that_never_comes_whole(
     writer.close()
     await asyncio.sleep(0.05)
     assert (await api.call("/healthz"))[0] == 200
-    assert [one for one in caplog.records if one.levelname == "ERROR"] == []
+    assert [record for record in caplog.records if record.levelname == "ERROR"] == []

@@ -34,10 +34,10 @@ class FakeHost:
 @dataclass(slots=True)
 class FakeGateway:
     all_hosts: list[FakeHost] = field(default_factory=list)
-    asked: int = 0
+    scan_count: int = 0
 
     def hosts(self) -> list[FakeHost]:
-        self.asked += 1
+        self.scan_count += 1
         return self.all_hosts
 
 
@@ -92,30 +92,30 @@ async def test_only_hosts_that_were_verified_are_shown_in_brief(api: Api) -> Non
     )
 
 
-async def test_the_list_is_made_once_a_second(api: Api) -> None:
+async def test_the_list_is_built_once_per_second(api: Api) -> None:
     """10.1: clients cannot force repeated scans of all hosts."""
     api.gateway.all_hosts = [FakeHost(f"h{n}") for n in range(1000)]
     answers = await asyncio.gather(*(api.get(HOSTS) for _ in range(20)))
     assert len({str(answer) for answer in answers}) == 1
-    assert api.gateway.asked == 1
+    assert api.gateway.scan_count == 1
     api.gateway.all_hosts = []
     api.now += 1.0
     assert (await api.get(HOSTS))[1]["hosts"] == []
-    assert api.gateway.asked == 2
+    assert api.gateway.scan_count == 2
 
 
 @pytest.mark.parametrize("count", [0, 1, 9, 10, 11, 20, 600])
-async def test_pages_follow_one_another_and_miss_nobody(api: Api, count: int) -> None:
+async def test_pagination_returns_every_host(api: Api, count: int) -> None:
     """10.3: lists are paginated as on the internal listener."""
     api.gateway.all_hosts = [FakeHost(f"h{n:03d}") for n in reversed(range(count))]
-    seen: list[str] = []
+    host_ids: list[str] = []
     cursor: str | None = ""
     while cursor is not None:
         _, body = await api.get(f"{HOSTS}?limit=10&cursor={cursor}")
         assert len(body["hosts"]) <= 10
-        seen += [host["host_id"] for host in body["hosts"]]
+        host_ids += [host["host_id"] for host in body["hosts"]]
         cursor = body["next_cursor"]
-    assert seen == [f"h{n:03d}" for n in range(count)]
+    assert host_ids == [f"h{n:03d}" for n in range(count)]
 
 
 async def test_a_page_is_bounded(api: Api) -> None:

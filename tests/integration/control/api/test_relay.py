@@ -10,7 +10,7 @@ from smartgw.cli.client import ApiClient, ApiEndpoint
 from smartgw.control.api.application import Api
 from smartgw.control.health.heartbeat import GatewayReport, Presence
 from smartgw.control.health.queries import GatewayQueries, GatewayQuery
-from tests.support.api.fakes import FakeGateway, FakeHost, api_of
+from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
 from tests.support.gateway import identity_of
 
@@ -49,11 +49,11 @@ async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> 
     # Random text does not compress, so that a full page does not fit into a message.
     hosts = [FakeHost(f"h{n:04d}", detail=secrets.token_hex(150)) for n in range(2000)]
     gateway = FakeGateway()
-    gateway.heartbeat.queries, sizes = connect(api_of(FakeGateway(all_hosts=hosts))[0])
+    gateway.heartbeat.queries, sizes = connect(make_fake_api(FakeGateway(all_hosts=hosts))[0])
     changes = {"cluster": "west", "gateway": "w1", "answers_queries": True}
     report: GatewayReport = gateway.heartbeat.gateways()[0][0].model_copy(update=changes)
     gateway.heartbeat.others = [Presence(report, 1.0, silent=False)]
-    api, credentials = api_of(gateway)
+    api, credentials = make_fake_api(gateway)
     async with serving(api.internal("localhost")) as address:
         credentials.operator.write([tmp_path], address)
         endpoint = ApiEndpoint(address, timeout=60, relay_to="west/w1")
@@ -76,7 +76,7 @@ async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> 
 async def test_only_signed_reads_of_the_same_installation_are_answered(
     sender: dict[str, str], operation: str, statuses: list[int]
 ) -> None:
-    queries, _ = connect(api_of(FakeGateway())[0], **sender)
+    queries, _ = connect(make_fake_api(FakeGateway())[0], **sender)
     answers = await queries.send(
         GatewayQuery(operation=operation), ["west/w1"], 30 if statuses else 0.1
     )

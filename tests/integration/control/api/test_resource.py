@@ -12,7 +12,7 @@ from smartgw.control.api.models import Model, StoredObject
 from smartgw.control.api.operations import AccessGuard, mount
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.resources import Resource
-from smartgw.control.api.responses import answer_errors
+from smartgw.control.api.responses import handle_errors
 from smartgw.features.tenants.records import TENANTS, Tenant, tenant_key
 from tests.support.api import issuer
 from tests.support.api.server import serving
@@ -52,7 +52,7 @@ async def test_a_record_is_created_listed_read_and_deleted(tmp_path: Path) -> No
     audit = Audit("off", "g1", "east")
     credentials = Credentials(issuer.auth(tmp_path), Operator())
     credentials.start()
-    application = web.Application(middlewares=[answer_errors])
+    application = web.Application(middlewares=[handle_errors])
     guard = AccessGuard(credentials, ServiceRates(RateLimitsConfig), internal=False)
     mount(application, RESOURCE.routes(Mock(durable=MemoryStore(), audit=audit)), guard)
     headers = {"Authorization": f"Bearer {issuer.token()}"}

@@ -46,7 +46,7 @@ async def test_the_sockets_are_taken(tmp_path: Path) -> None:
     body = json.dumps({"listeners": [["http", "127.0.0.1:80"]], "hosts": ["h1"]}).encode()
     with socket.create_server(("127.0.0.1", 0)) as listening:
         async with saying(path, body, [listening.fileno()]):
-            taking = await handover.ask(str(path))
+            taking = await handover.request_handover(str(path))
             assert taking is not None
             assert taking.hosts == {"h1"}
             (taken,) = taking.listeners
@@ -81,7 +81,7 @@ async def test_a_failure_halfway_closes_each_descriptor_once(
             closed: list[int] = []
             monkeypatch.setattr(os, "close", closed.append)
             with pytest.raises(handover.HandoverFailed, match="did not hand over"):
-                await handover.ask(str(path))
+                await handover.request_handover(str(path))
             monkeypatch.undo()
             assert closed == [], "the socket objects own them"
         assert descriptors() <= before
@@ -96,7 +96,7 @@ async def test_what_is_no_socket(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         async with saying(path, body, [listening.fileno(), reading, writing]):
             with pytest.raises(handover.HandoverFailed, match="did not hand over"):
-                await handover.ask(str(path))
+                await handover.request_handover(str(path))
     assert descriptors() <= before
     os.close(reading)
     os.close(writing)

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from smartgw.control.workers.embedded_valkey import OwnStore, find
-from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
+from smartgw.control.workers.embedded_valkey import EmbeddedValkey, find_valkey
+from smartgw.proxy.limits.redis_discovery import RedisTarget, RedisAddress
 from tests.support.gateway import wait_until
 from tests.support.servers import alive
 from tests.support.shared_counters import asking
@@ -22,7 +22,7 @@ from tests.support.state_stores import until
 
 
 def program() -> str:
-    found = find()
+    found = find_valkey()
     assert found is not None
     return found
 
@@ -31,12 +31,12 @@ def test_it_counts_comes_back_and_ends() -> None:
     """6.6: it listens on a private socket, restarts after a crash and stops with the gateway."""
 
     async def run() -> None:
-        store = OwnStore(program())
+        store = EmbeddedValkey(program())
         await store.start()
         try:
             path = Path(store.url.removeprefix("unix://"))
             assert path.parent.stat().st_mode & 0o777 == 0o700
-            async with asking(Places("standalone", (StoreAddress(path=str(path)),))) as asker:
+            async with asking(RedisTarget("standalone", (RedisAddress(path=str(path)),))) as asker:
                 asker.ask("app x 1")
                 assert (await asker.answers(1))[0][0] == 0
                 first = store.pid
@@ -86,10 +86,10 @@ async def test_a_program_that_is_none(tmp_path: Path) -> None:
     bad = tmp_path / "valkey-server"
     bad.write_text("#!/bin/sh\nexit 3\n")
     bad.chmod(0o755)
-    store = OwnStore(str(bad))
+    store = EmbeddedValkey(str(bad))
     with pytest.raises(OSError, match="exited during startup with status 3"):
         await store.start()
     assert not Path(store.url.removeprefix("unix://")).parent.exists()
-    assert find({"SMARTGW_VALKEY_SERVER": str(tmp_path / "no such")}) is None
-    assert find({"SMARTGW_VALKEY_SERVER": str(bad)}) == str(bad)
+    assert find_valkey({"SMARTGW_VALKEY_SERVER": str(tmp_path / "no such")}) is None
+    assert find_valkey({"SMARTGW_VALKEY_SERVER": str(bad)}) == str(bad)
     await asyncio.sleep(0)

@@ -23,7 +23,7 @@ import pytest
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import ProblemType, Severity
-from smartgw.base.vault import Vault, make_vault, sealed_by
+from smartgw.base.vault import Encryptor, load_encryptor, sealed_by
 from smartgw.features.apps.queries import ROUTING
 from smartgw.features.apps.records import register
 from smartgw.features.certificates import service
@@ -34,32 +34,32 @@ from smartgw.features.certificates.acme import (
     propagation,
     scheduler,
 )
-from smartgw.features.certificates.acme.order_lease import HeldOrder
+from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING
-from smartgw.features.certificates.service import OrderedCertificates
+from smartgw.features.certificates.service import CertificateService
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.dns.service import Nameserver
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.bus import make_bus
-from smartgw.state.desired import StateDifference
+from smartgw.state.bus import create_nats_client
+from smartgw.state.desired import StateDiff
 from smartgw.state.interface import Conflict
 from smartgw.state.problems import BUCKET_LOST
 from smartgw_certs import account, admission, schedule
-from smartgw_certs.checks import CertificateRefused, read
+from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.choice import Certificate
-from smartgw_certs.local import SITE_TERM, new_authority
+from smartgw_certs.local import LEAF_LIFETIME, new_local_ca
 from smartgw_certs.pending import PendingOrder
-from smartgw_certs.schedule import DAY, Consequence, Then
+from smartgw_certs.schedule import DAY, RetryDecision, NextAction
 from smartgw_dns.zones.catalog import Catalog
 from tests.support.api.stores import MemoryStore
 from tests.support.certs.acme2certifier import Acme2Certifier
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, missing
 from tests.support.gateway import identity_of, seed_file, wait_until
-from tests.support.jetstream_api import ask
+from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import until
 
@@ -80,22 +80,22 @@ class Gateway:
     """
 
     def __init__(self, settings: Settings) -> None:
-        vault = make_vault(settings)
+        vault = load_encryptor(settings)
         assert vault is not None
         self.settings = settings
         self.state = MemoryStore()
         self.files: list[Certificate] = []
         self.pending: dict[str, PendingOrder | None] = {}
         no_zones = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
-        self.service = OrderedCertificates(
+        self.service = CertificateService(
             settings=lambda: self.settings,
-            vault=vault,
-            make_bus=partial(make_bus, settings, "certificates", lambda: None),
+            encryptor=vault,
+            make_nats=partial(create_nats_client, settings, "certificates", lambda: None),
             nameserver=lambda: no_zones,
-            desired=lambda: self.state.desired,
-            brought=lambda: self.files,
+            state=lambda: self.state.state,
+            uploaded=lambda: self.files,
             serve=self._serve,
-            shown=lambda: lambda: True,
+            sync_barrier=lambda: lambda: True,
         )
         self.orders = self.service.runner
         self.scheduler = self.service.scheduler
@@ -131,11 +131,11 @@ class Gateway:
         key = certificate_key(record.names[0])
         await until(lambda: self.bucket.loaded)
         revision = await self.bucket.write(key, record.encode(), self.bucket.revision(key))
-        await until(lambda: self.bucket.known[1] >= revision)
+        await until(lambda: self.bucket.position[1] >= revision)
 
     async def listed(self, name: str = NAME) -> dict[str, Any]:
         """Return what the API reports for a name."""
-        return next(entry for entry in await self.service.view.listed() if entry["name"] == name)
+        return next(entry for entry in await self.service.view.list_all() if entry["name"] == name)
 
     def serve_hostnames(self, *hostnames: str) -> None:
         """Change the gateway's hostnames, as a configuration reload does."""
@@ -146,11 +146,11 @@ class Gateway:
         """Register an app of a tenant with one hostname."""
         app_id = hostname.partition(".")[0]
         await self.state.write(register(app_id=app_id, hostnames=[hostname], tenant=tenant))
-        self.service.follow(self.state.desired, StateDifference({ROUTING: frozenset([app_id])}))
+        self.service.apply(self.state.state, StateDiff({ROUTING: frozenset([app_id])}))
 
     def pauses(self, tenant: str = "") -> int:
         """Return how many times in a row a tenant's orders, or all orders, have been paused."""
-        return self.orders.pause_of(tenant).count
+        return self.orders.last_pause(tenant).count
 
     def problems(self, name: str = NAME) -> dict[ProblemType, Any]:
         faults = self.service.faults()
@@ -220,8 +220,8 @@ class Fleet:
 
 @pytest.fixture
 async def fleet(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
-    monkeypatch.setattr(orders, "SPREAD", 0.05)
-    monkeypatch.setattr(scheduler, "SPREAD", 0.05)
+    monkeypatch.setattr(orders, "PROPAGATION_SECONDS", 0.05)
+    monkeypatch.setattr(scheduler, "PROPAGATION_SECONDS", 0.05)
     async with Nats(jetstream=True) as nats:
         fleet = Fleet(nats)
         with contextlib.closing(fleet.resolver):
@@ -247,8 +247,8 @@ def set_renewal_info(ca: Acme2Certifier, **options: object) -> None:
 
 def issue(name: str, *, age: float) -> tuple[bytes, bytes]:
     """Return the chain and key of an operator's certificate. `age` is a fraction of its life."""
-    issued_at = time.time() - age * SITE_TERM.total_seconds()
-    return new_authority("operator", name, issued_at).sign([name], issued_at)
+    issued_at = time.time() - age * LEAF_LIFETIME.total_seconds()
+    return new_local_ca("operator", name, issued_at).sign([name], issued_at)
 
 
 def life_fraction(record: CertificateRecord, moment: float) -> float:
@@ -279,10 +279,10 @@ async def test_an_upload_with_an_unrelated_certificate_is_rejected(fleet: Fleet)
     name = PRIVATE_CA_NAME
     gateway = await fleet.start(hostnames=[name])
     ordered = await gateway.certificate(name)
-    issuer = new_authority("Issuer", name, time.time())
+    issuer = new_local_ca("Issuer", name, time.time())
     leaf, key = issuer.sign([name], time.time())
-    stray = new_authority("Stray", name, time.time()).root
-    same_name = new_authority("Issuer", name, time.time()).root
+    stray = new_local_ca("Stray", name, time.time()).root
+    same_name = new_local_ca("Issuer", name, time.time()).root
     for chain, message in (
         (leaf + stray, "issued by '.*Issuer.*found '.*Stray"),
         (leaf + issuer.root + stray, "certificate 3 in the file, '.*Stray.*is unrelated"),
@@ -351,13 +351,13 @@ async def test_a_name_gets_a_certificate_when_its_file_no_longer_covers_it(
     monkeypatch.setattr(orders, "COVERED_SECONDS", 0.1)
     name = PRIVATE_CA_NAME
     gateway = await fleet.start(hostnames=[])
-    gateway.files = [read(*issue(name, age=0.5), time.time())]
+    gateway.files = [load_certificate(*issue(name, age=0.5), time.time())]
     gateway.serve_hostnames(name)
     await until(lambda: gateway.service.view._describe(name)["reason"] == "covered")
     assert not gateway.record(name).chain
     assert not gateway.problems(name)
 
-    gateway.files = [read(*issue(name, age=0.9), time.time())]
+    gateway.files = [load_certificate(*issue(name, age=0.9), time.time())]
     await gateway.certificate(name)
     assert (await gateway.listed(name))["reason"] is None
 
@@ -420,9 +420,9 @@ async def test_a_window_before_1970_does_not_corrupt_the_record(fleet: Fleet) ->
 async def test_the_second_ca_is_used_after_three_failures(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(schedule, "WAITS", (1,))
+    monkeypatch.setattr(schedule, "RETRY_DELAYS", (1,))
     failing = Pebble(dns_port=fleet.resolver.address[1])
-    failing.look_at(free_port())  # nothing answers the challenge there
+    failing.set_http01_port(free_port())  # nothing answers the challenge there
     async with failing, Acme2Certifier() as second:
         gateway = await fleet.start(failing, second)
         record = await gateway.certificate()
@@ -488,25 +488,25 @@ async def test_certificates_survive_an_emptied_bucket(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, loss: str
 ) -> None:
     """11.9: the gateway keeps its certificate and its CA, and writes both back."""
-    monkeypatch.setattr("smartgw.features.certificates.bucket.TIDY_SECONDS", 0.05)
-    monkeypatch.setattr("smartgw.state.watcher.SOON", 0.1)
+    monkeypatch.setattr("smartgw.features.certificates.bucket.FLUSH_SECONDS", 0.05)
+    monkeypatch.setattr("smartgw.state.watcher.RESYNC_JITTER_SECONDS", 0.1)
     gateway = await fleet.start(hostnames=[])
     before = await gateway.certificate(BASE_DOMAIN)
     roots = gateway.orders.authorities.roots(None)
     key, name = certificate_key(BASE_DOMAIN), "smartgw-certs"
     nats = fleet._nats
-    await asyncio.to_thread(ask, nats, f"$JS.API.STREAM.{loss}.KV_{name}")
+    await asyncio.to_thread(jetstream_request, nats, f"$JS.API.STREAM.{loss}.KV_{name}")
     if loss == "DELETE":
         await until(lambda: BUCKET_LOST in [one.type for one in gateway.service.faults()])
-        await asyncio.to_thread(ask, nats, *jetstream.create_question(name, 1, BucketKind.CERTS))
+        await asyncio.to_thread(jetstream_request, nats, *jetstream.create_bucket_request(name, 1, BucketKind.CERTS))
         # A gateway without a copy begins an order in the new bucket.
         order = CertificateRecord(before.names).encode()
-        await asyncio.to_thread(ask, nats, jetstream.subject(name, key), order)
+        await asyncio.to_thread(jetstream_request, nats, jetstream.subject(name, key), order)
     else:
         gateway.bucket._follower.disconnected()  # it reads the whole bucket after an outage
 
     def stored(key: str) -> bytes:
-        message = ask(nats, *jetstream.past_question(name, 1, key)).get("message", {})
+        message = jetstream_request(nats, *jetstream.past_write_request(name, 1, key)).get("message", {})
         return base64.b64decode(message.get("data", ""))
 
     await asyncio.to_thread(wait_until, lambda: before.key.encode() in stored(key))
@@ -519,7 +519,7 @@ async def test_account_registration_is_retried(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CAA records may have to name the account before the first order."""
-    monkeypatch.setattr(authorities, "_AGAIN", 0.1)
+    monkeypatch.setattr(authorities, "_REGISTER_RETRY_SECONDS", 0.1)
     ca = Pebble()
     gateway = await fleet.start(ca, hostnames=[])
     await until(lambda: gateway.orders.authorities._accounts)
@@ -530,7 +530,7 @@ async def test_account_registration_is_retried(
 async def test_a_failed_check_is_repeated_without_placing_an_order(
     fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(schedule, "FIRST_LOOK", 1)
+    monkeypatch.setattr(schedule, "FIRST_PREFLIGHT_DELAY", 1)
     fleet.resolves = False
     orders_before = pebble.orders()
     gateway = await fleet.start(pebble)
@@ -622,10 +622,10 @@ async def test_a_server_error_for_a_tenants_domain_pauses_only_that_tenant(
     place = account.Account.order
     failed: list[str] = []
 
-    def fail(self: account.Account, wanted: account.OrderWanted, prove: Any) -> Any:
+    def fail(self: account.Account, wanted: account.OrderRequest, prove: Any) -> Any:
         if wanted.names[0].startswith("noisy"):
             failed.append(wanted.names[0])
-            raise account.OrderFailed("serverInternal", Consequence(Then.ALL_WAIT))
+            raise account.OrderFailed("serverInternal", RetryDecision(NextAction.PAUSE_ALL))
         return place(self, wanted, prove)
 
     monkeypatch.setattr(account.Account, "order", fail)
@@ -672,8 +672,8 @@ async def test_the_order_of_a_dead_gateway_is_taken_over_when_its_lease_expires(
     with pytest.raises(Conflict):
         await gateway.orders.renew(name)
 
-    monkeypatch.setattr(inventory, "LOST_AFTER", 1.0)
-    monkeypatch.setattr(admission, "LOST_AFTER", 1.0)
+    monkeypatch.setattr(inventory, "LEASE_TTL_SECONDS", 1.0)
+    monkeypatch.setattr(admission, "LEASE_TTL_SECONDS", 1.0)
     await gateway.store(CertificateRecord((name,), holder="dead"))
     assert not (await gateway.certificate(name)).holder
 
@@ -681,7 +681,7 @@ async def test_the_order_of_a_dead_gateway_is_taken_over_when_its_lease_expires(
 async def test_a_slow_order_renews_its_lease_and_releases_it_on_shutdown(
     fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(HeldOrder.keep, "__defaults__", (0.05,))
+    monkeypatch.setattr(OrderLease.keep_alive, "__defaults__", (0.05,))
     observer = await fleet.start(pebble, hostnames=[], name="observer")
     pebble.freeze()
     try:
@@ -700,7 +700,7 @@ async def test_a_slow_order_renews_its_lease_and_releases_it_on_shutdown(
 async def test_an_idle_gateway_keeps_reporting_that_it_is_present(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(propagation, "PRESENT", 0.05)
+    monkeypatch.setattr(propagation, "HEARTBEAT_SECONDS", 0.05)
     gateway = await fleet.start(hostnames=[])
     await gateway.certificate(BASE_DOMAIN)
     key = propagation._key("first")
@@ -712,17 +712,17 @@ async def test_an_idle_gateway_keeps_reporting_that_it_is_present(
 async def test_private_keys_are_encrypted_again_after_a_key_rotation(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "_EVERY", 0.05)
+    monkeypatch.setattr(service, "_SCAN_SECONDS", 0.05)
     name = PRIVATE_CA_NAME
     old = await fleet.start(hostnames=[name], keys=["old"])
     before = await old.certificate(name)
     await fleet.stop(old)
 
     gateway = await fleet.start(hostnames=[name], keys=["new", "old"])
-    await until(lambda: gateway.service.rotation.left == 0)
+    await until(lambda: gateway.service.rotation.remaining == 0)
     after = gateway.record(name)
     assert after.id == before.id
     assert sealed_by(after.key) != sealed_by(before.key)
     key = certificate_key(name)
-    private_key = Vault([identity_of("old")]).open(key, before.key)
-    assert Vault([identity_of("new")]).open(key, after.key) == private_key
+    private_key = Encryptor([identity_of("old")]).open(key, before.key)
+    assert Encryptor([identity_of("new")]).open(key, after.key) == private_key

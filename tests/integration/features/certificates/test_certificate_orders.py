@@ -13,16 +13,16 @@ import dns.rrset
 import pytest
 
 from smartgw.features.certificates.acme import dns_challenge
-from smartgw.features.certificates.acme.attempt import OwnLook
-from smartgw.features.certificates.acme.dns_challenge import DnsProofs
-from smartgw.features.certificates.acme.order_lease import NotOrdered
+from smartgw.features.certificates.acme.attempt import PreflightChecks
+from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
+from smartgw.features.certificates.acme.order_lease import PreflightFailed
 from smartgw.features.certificates.acme.orders import RecentOrders
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.dns.service import Nameserver
-from smartgw_certs.admission import Obstacle, Used, Wanted, Way, admit
-from smartgw_certs.caa import CaaQuestion, CaaVerdict
-from smartgw_certs.schedule import DAY, HOUR, Consequence, Then
-from smartgw_dns.authority import Authority
+from smartgw_certs.admission import Obstacle, RateLimitUsage, OrderCandidate, ChallengeType, admit
+from smartgw_certs.caa import CaaIssuer, CaaVerdict
+from smartgw_certs.schedule import DAY, HOUR, RetryDecision, NextAction
+from smartgw_dns.authority import NameServerClient
 from smartgw_dns.update import UpdatedZone
 from smartgw_dns.zones.catalog import Catalog
 from tests.support.dns.resolvers import Resolver, missing
@@ -40,7 +40,7 @@ def test_a_name_fails_four_times_an_hour_at_most(left: int) -> None:
     while now < NOW + left:
         now = record.next_at(now)
         failed.append(now)
-        record = record.failed("unauthorized", Consequence(Then.LATER), now)
+        record = record.failed("unauthorized", RetryDecision(NextAction.RETRY_LATER), now)
         if len(failed) % 7 == 0:  # an operator requests a renewal
             record = CertificateRecord(record.names, lately=record.lately, wanted=True)
     assert len(failed) > 3
@@ -52,12 +52,12 @@ def test_a_name_fails_four_times_an_hour_at_most(left: int) -> None:
 def test_a_year_without_a_minute_without_a_certificate(life: int, away: int, names: int) -> None:
     """9.3: the CA has long outages, rate limits, rejections, delays and urgent renewals."""
 
-    def answer(day: float) -> Consequence | None:
+    def answer(day: float) -> RetryDecision | None:
         if day % 100 < away:
-            return Consequence(Then.ALL_WAIT)
+            return RetryDecision(NextAction.PAUSE_ALL)
         if 20 <= day % 100 < 21.5:
-            return Consequence(Then.LATER, 34 * HOUR)
-        return Consequence(Then.LATER) if 40 <= day % 100 < 41 else None
+            return RetryDecision(NextAction.RETRY_LATER, 34 * HOUR)
+        return RetryDecision(NextAction.RETRY_LATER) if 40 <= day % 100 < 41 else None
 
     orders = 0
     for number in range(names):
@@ -94,9 +94,9 @@ def test_limits_count_what_the_registered_domain_had() -> None:
     """9.2: a CA limits certificates both per registered domain and per name."""
     recent = RecentOrders()
     for name in ("a.example.co.uk", "*.b.example.co.uk", "other.co.uk"):
-        recent.note(CertificateRecord((name,), issues=(NOW - 6 * DAY, NOW - HOUR)), NOW)
-    recent.note(CertificateRecord(("old.example.co.uk",), issues=(NOW - 8 * DAY,)), NOW)
-    assert recent.used("a.example.co.uk", NOW) == Used(3, 4, 2)
+        recent.track(CertificateRecord((name,), issues=(NOW - 6 * DAY, NOW - HOUR)), NOW)
+    recent.track(CertificateRecord(("old.example.co.uk",), issues=(NOW - 8 * DAY,)), NOW)
+    assert recent.usage("a.example.co.uk", NOW) == RateLimitUsage(3, 4, 2)
 
 
 def test_a_tenant_cannot_use_up_the_orders_of_the_account() -> None:
@@ -105,17 +105,17 @@ def test_a_tenant_cannot_use_up_the_orders_of_the_account() -> None:
 
     def order(name: str, tenant: str) -> bool:
         verdict = admit(
-            Wanted(name, served=True, retired=False, next_at=0),
+            OrderCandidate(name, served=True, retired=False, next_at=0),
             NOW,
-            on=True,
+            enabled=True,
             others=(),
-            open_ways=[Way.HTTP],
-            caa=[Way.HTTP],
-            used=recent.used(name, NOW, tenant),
+            usable_types=[ChallengeType.HTTP],
+            caa=[ChallengeType.HTTP],
+            usage=recent.usage(name, NOW, tenant),
         )
         if verdict is not Obstacle.LIMITS:
             stored = CertificateRecord((name,), lately=(NOW,), tenant=tenant).encode()
-            recent.note(CertificateRecord.decode(certificate_key(name), stored), NOW)
+            recent.track(CertificateRecord.decode(certificate_key(name), stored), NOW)
         return verdict is not Obstacle.LIMITS
 
     assert sum(order(f"noisy{number}.com", "noisy") for number in range(300)) == 120
@@ -160,9 +160,9 @@ async def test_caa_is_read_as_the_authority_does(
 
     A record that names a different account would fail the order (denoland/deploy_feedback 670).
     """
-    authority = Authority(Catalog, [resolver.address], lambda _: None)
-    looks = OwnLook(authority, lambda _: None, lambda: 80)
-    question = CaaQuestion(("authority.example",), account, "http-01")
+    authority = NameServerClient(Catalog, [resolver.address], lambda _: None)
+    looks = PreflightChecks(authority, lambda _: None, lambda: 80)
+    question = CaaIssuer(("authority.example",), account, "http-01")
     assert await looks.caa(name, question) is verdict
 
 
@@ -186,9 +186,9 @@ async def test_server_names_with_one_address_cost_one_question() -> None:
         return missing(query)
 
     resolver, server = Resolver(_leading_here), Resolver(count)
-    authority = Authority(Catalog, [resolver.address], lambda _: None, port=server.address[1])
+    authority = NameServerClient(Catalog, [resolver.address], lambda _: None, port=server.address[1])
     names = [f"ns{number}.example.com" for number in range(13)]
-    answers = await authority.ask_named(names, "example.com", "TXT")
+    answers = await authority.query_servers(names, "example.com", "TXT")
     resolver.close()
     server.close()
     assert {name: one.rcode for name, one in answers.items()} == dict.fromkeys(names, "NXDOMAIN")
@@ -200,21 +200,21 @@ async def test_a_zone_at_another_server_is_updated() -> None:
     zone = "@ 60 SOA ns root 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n"
     resolver = Resolver(_leading_here)
     async with UpdatedKnot({"example.com.": zone}) as primary:
-        authority = Authority(Catalog, [resolver.address], lambda _: None, port=primary.port)
+        authority = NameServerClient(Catalog, [resolver.address], lambda _: None, port=primary.port)
         ours = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
         updated = UpdatedZone("example.com", ("127.0.0.1", primary.port), KEY_NAME, SECRET)
-        proofs = DnsProofs(lambda: ours, authority, lambda: [updated])
-        place = await proofs.place("shop.example.com")
+        proofs = DnsChallengePublisher(lambda: ours, authority, lambda: [updated])
+        place = await proofs.record_name("shop.example.com")
         assert place == "_acme-challenge.shop.example.com"
         await proofs.put(place, ["one", "two"])
-        await proofs.shown(place, ["one", "two"])
-        told = await authority.ask(place, "TXT", "example.com")
+        await proofs.wait_until_visible(place, ["one", "two"])
+        told = await authority.query(place, "TXT", "example.com")
         assert [sorted(said.texts) for said in told.servers.values()] == [[b"one", b"two"]]
         await proofs.put(place, ())
-        told = await authority.ask(place, "TXT", "example.com")
+        told = await authority.query(place, "TXT", "example.com")
         assert [said.texts for said in told.servers.values()] == [()]
         updated = replace(updated, secret=SECRET[::-1])
-        with pytest.raises(NotOrdered, match=r"^dns_update: "):
+        with pytest.raises(PreflightFailed, match=r"^dns_update: "):
             await proofs.put(place, ["one"])
     resolver.close()
 
@@ -223,8 +223,8 @@ async def test_an_authority_is_told_when_the_last_name_server_has_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """9.1: otherwise the CA may query a lagging server and fail (acme-dns-certbot 26)."""
-    monkeypatch.setattr(dns_challenge, "SPREAD", 0.0)
-    monkeypatch.setattr(dns_challenge, "_LOOKS", 3)
+    monkeypatch.setattr(dns_challenge, "PROPAGATION_SECONDS", 0.0)
+    monkeypatch.setattr(dns_challenge, "_MAX_POLLS", 3)
     servers = {"ns1.example.com.": "127.0.0.1", "ns2.example.com.": "127.0.0.77"}
 
     def delegate(query: dns.message.Message) -> dns.message.Message:
@@ -244,14 +244,14 @@ async def test_an_authority_is_told_when_the_last_name_server_has_it(
     resolver, first = Resolver(delegate), Resolver(tell)
     port = first.address[1]
     second = Resolver(lambda query: late.pop(0)(query), (servers["ns2.example.com."], port))
-    authority = Authority(Catalog, [resolver.address], lambda _: None, port=port)
+    authority = NameServerClient(Catalog, [resolver.address], lambda _: None, port=port)
     ours = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=Catalog())))
     zone = UpdatedZone("example.com", first.address, KEY_NAME, SECRET)
-    proofs = DnsProofs(lambda: ours, authority, lambda: [zone])
-    await proofs.shown("_acme-challenge.example.com", ["one"])
+    proofs = DnsChallengePublisher(lambda: ours, authority, lambda: [zone])
+    await proofs.wait_until_visible("_acme-challenge.example.com", ["one"])
     assert len(late) == 3
-    with pytest.raises(NotOrdered, match=r"^not_everywhere: ns2\.example\.com$"):
-        await proofs.shown("_acme-challenge.example.com", ["one"])
+    with pytest.raises(PreflightFailed, match=r"^not_everywhere: ns2\.example\.com$"):
+        await proofs.wait_until_visible("_acme-challenge.example.com", ["one"])
     for server in (resolver, first, second):
         server.close()
 

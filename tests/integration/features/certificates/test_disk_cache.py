@@ -13,12 +13,12 @@ import pytest
 
 from smartgw.features.certificates import bucket as bucket_module
 from smartgw.features.certificates.bucket import RecordBucket
-from smartgw.features.certificates.bucket_file import KeptRecords, RecordReader
+from smartgw.features.certificates.bucket_file import RecordCache, RecordReader
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state import watcher
 from smartgw.state.desired import FullSync, KeyValueEntry
-from smartgw_hosts.bus.client import Bus
-from tests.support.jetstream_api import back_up, put_back
+from smartgw_hosts.bus.client import NatsClient
+from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.servers import Nats
 from tests.support.state_stores import until
 
@@ -48,7 +48,7 @@ def test_a_killed_process_loses_no_record(tmp_path: Path) -> None:
         lines = [writer.stdout.readline() for _ in range(333)]
         writer.kill()
         last = int([*lines, *writer.stdout][-1])
-    records = KeptRecords(path)
+    records = RecordCache(path)
     revisions = records.revisions([f"key-{number}" for number in range(50)])
     assert set(revisions.values()) in ({*range(last - 49, last + 1)}, {*range(last - 48, last + 2)})
     assert path.stat().st_size < 500_000
@@ -59,7 +59,7 @@ def test_a_damaged_file_is_made_anew(tmp_path: Path) -> None:
     """11.2: the gateway starts and reloads all records from the bucket."""
     path = tmp_path / "records.db"
     path.write_bytes(b"no database" * 1_000)
-    records = KeptRecords(path)
+    records = RecordCache(path)
     assert (len(records), records.known) == (0, ("", 0))
 
 
@@ -70,12 +70,12 @@ async def test_damage_is_mended_while_the_gateway_runs(
 
     When corruption is found, all records are reloaded and become visible to the workers.
     """
-    monkeypatch.setattr(bucket_module, "TELL_SECONDS", 0.0)
+    monkeypatch.setattr(bucket_module, "ANNOUNCE_DELAY_SECONDS", 0.0)
     keys, path = [f"key-{number}" for number in range(60)], tmp_path / "records.db"
 
     async def run(url: str, new: Sequence[str] = ()) -> None:
         """Write the new records, and wait until the file contains all records."""
-        records, reader = KeptRecords(path), RecordReader(path)
+        records, reader = RecordCache(path), RecordReader(path)
 
         def whole() -> bool:
             with contextlib.suppress(sqlite3.DatabaseError):
@@ -83,7 +83,7 @@ async def test_damage_is_mended_while_the_gateway_runs(
             return False
 
         assert not whole()
-        bus = Bus((url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        bus = NatsClient((url,), name="gw", on_state=lambda up: bucket.on_bus(up))
         bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
         bucket.start()
         await bus.start()
@@ -108,26 +108,26 @@ async def test_damage_is_mended_while_the_gateway_runs(
 
 async def test_a_full_disk_is_no_bucket_that_was_read(tmp_path: Path) -> None:
     """9.9: unwritten records are fetched again. A deleted file is reported, not recreated."""
-    records = KeptRecords(tmp_path / "records.db")
-    bus = Bus(("nats://127.0.0.1:1",), name="gw")
+    records = RecordCache(tmp_path / "records.db")
+    bus = NatsClient(("nats://127.0.0.1:1",), name="gw")
     bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 1.0, records, lambda _: None)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     for full in (True, False):
         sweep = FullSync("bucket", 1, replace=True)
-        bucket.begin(sweep)
-        bucket.take(KeyValueEntry("one", bytes(3_000), 1, 0.0), swept=True)
+        bucket.begin_sync(sweep)
+        bucket.add_entry(KeyValueEntry("one", bytes(3_000), 1, 0.0), from_sync=True)
         if full:
             resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
         else:
             records.path.unlink()
         try:
-            with pytest.raises(watcher.Lost, match="cannot be kept"):
-                await bucket.end(sweep)
+            with pytest.raises(watcher.WatchInterrupted, match="cannot be kept"):
+                await bucket.end_sync(sweep)
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-        bucket.abandon()
-        assert bucket.unkept
-        assert (bucket.known, len(records)) == (("", 0), 0)
+        bucket.abort_sync()
+        assert bucket.persist_error
+        assert (bucket.position, len(records)) == (("", 0), 0)
     # A starting worker does not recreate the file either.
     reader = RecordReader(records.path)
     with pytest.raises(sqlite3.Error):
@@ -138,19 +138,19 @@ async def test_a_full_disk_is_no_bucket_that_was_read(tmp_path: Path) -> None:
 
 def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
     """9.3: a starting gateway answers other gateways' challenges, however many names exist."""
-    records = KeptRecords(tmp_path / "records.db")
+    records = RecordCache(tmp_path / "records.db")
     for name, holder in (("a.test", ""), ("b.test", "gw-2"), ("c.test", "")):
         record = CertificateRecord((name,), holder=holder)
         records.put(KeyValueEntry(certificate_key(name), record.encode(), 1, 0.0))
-    assert records.urgent() == [certificate_key("b.test")]
+    assert records.urgent_keys() == [certificate_key("b.test")]
 
 
 async def test_a_bucket_that_went_back_is_followed(tmp_path: Path) -> None:
     """9.9: a restored backup replaces all records atomically, and an unchanged bucket is kept."""
     async with Nats(jetstream=True) as server:
         client = await nats.connect(server.url)
-        bus = Bus((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
-        records = KeptRecords(tmp_path / "records.db")
+        bus = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        records = RecordCache(tmp_path / "records.db")
         bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 0.2, records, lambda _: None)
         reader = RecordReader(records.path)
 
@@ -170,23 +170,23 @@ async def test_a_bucket_that_went_back_is_followed(tmp_path: Path) -> None:
             await bucket.write("three", b"1", 0)
             await bucket.write("two", None, bucket.revision("two"))
             await until(lambda: values() == {"one": b"2", "three": b"1"})
-            await put_back(client, BUCKET, backup)
+            await restore_bucket(client, BUCKET, backup)
             await until(lambda: values() == {"one": b"1", "two": b"1"})
         finally:
             await bucket.stop()
             await bus.stop()
             await client.close()
-        assert records.known == bucket.known
+        assert records.known == bucket.position
 
 
 async def test_a_locked_file_costs_no_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """9.3: otherwise the CA could request a challenge response that the gateway has missed."""
-    monkeypatch.setattr(watcher, "SOON", 3_600.0)
+    monkeypatch.setattr(watcher, "RESYNC_JITTER_SECONDS", 3_600.0)
     async with Nats(jetstream=True) as server:
-        bus = Bus((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
-        records = KeptRecords(tmp_path / "records.db")
+        bus = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        records = RecordCache(tmp_path / "records.db")
         bucket = RecordBucket(bus, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
         bucket.start()
         await bus.start()

@@ -9,7 +9,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
 from smartgw.control.api.operations import AccessGuard, mount
-from smartgw.control.api.responses import answer_errors
+from smartgw.control.api.responses import handle_errors
 from smartgw.features.clusters.api import ClusterListing as ClustersModel
 from smartgw.features.clusters.api import ClustersApi
 from smartgw.routing.clusters.view import ClusterView, Mode
@@ -41,7 +41,7 @@ def stub() -> Stub:
 
 @pytest.fixture
 async def client(stub: Stub) -> AsyncIterator[Client]:
-    application = web.Application(middlewares=[answer_errors])
+    application = web.Application(middlewares=[handle_errors])
     bounds = ClustersApi(cast(Any, stub)).bounds
     mount(application, bounds, AccessGuard(cast(Any, None), cast(Any, None), internal=False))
     async with TestClient(TestServer(application)) as running:

@@ -16,7 +16,7 @@ from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import ClusterView, Mode
 from tests.support.directory_server import (
     ScriptedValidator,
-    answer,
+    http_response,
     cluster_key,
     entry,
     list_text,
@@ -57,15 +57,15 @@ async def validators(count: int) -> AsyncIterator[list[ScriptedValidator]]:
 async def test_the_first_valid_list_in_order_counts_and_none_are_merged() -> None:
     """4.3: validators are tried in the configured order."""
     async with validators(3) as (first, second, third):
-        first.says = answer(b"broken")
-        second.says = answer(list_text("c1", "c2"))
-        third.says = answer(list_text("c1", "c3"))
+        first.response = http_response(b"broken")
+        second.response = http_response(list_text("c1", "c2"))
+        third.response = http_response(list_text("c1", "c3"))
         urls = [first.url, second.url, third.url]
         async with following(validators=urls) as follower:
             assert follower.view.mode is Mode.FRESH
             assert list(follower.view.peers) == ["c2"]
-            assert third.asked == []
-            first.says = answer(list_text("c1", "c4"))
+            assert third.requests == []
+            first.response = http_response(list_text("c1", "c4"))
             await until(lambda: list(follower.view.peers) == ["c4"])
             status = follower.status()
             assert status["source"] == first.url
@@ -77,7 +77,7 @@ async def test_a_file_is_followed_and_each_change_is_told_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """4.3: the file is reloaded when it changes."""
-    monkeypatch.setattr(directory, "FILE_SECONDS", 0.02)
+    monkeypatch.setattr(directory, "FILE_POLL_SECONDS", 0.02)
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("c1", "c2"))
     told: list[ClusterView] = []
@@ -108,17 +108,17 @@ async def test_without_a_directory_there_are_no_peers() -> None:
 async def test_the_grace_ends_though_a_validator_hangs() -> None:
     """4.4: the last good list is used for the grace period, and then the owner is unknown."""
     async with validator() as running:
-        running.says = answer(list_text("c1", "c2"))
+        running.response = http_response(list_text("c1", "c2"))
         told: list[ClusterView] = []
         async with following(told, validators=[running.url], grace=0.6) as follower:
-            running.says = answer(b"", 500)
+            running.response = http_response(b"", 500)
             await until(lambda: follower.view.mode is Mode.GRACE)
-            running.says = None
+            running.response = None
             await until(lambda: follower.view.mode is Mode.UNKNOWN)
             assert follower.view.owner("shop") is None
             assert follower.view.keys == {"c2": (cluster_key(2),)}
             assert "Owners are unknown" in faults_told(follower.faults())[0]
-            running.says = answer(list_text("c1", "c2"))
+            running.response = http_response(list_text("c1", "c2"))
             await until(lambda: follower.view.mode is Mode.FRESH)
             assert [view.mode.value for view in told] == ["fresh", "grace", "unknown", "fresh"]
             text = render(follower.families())
@@ -131,42 +131,42 @@ async def test_the_grace_ends_though_a_validator_hangs() -> None:
 async def test_an_empty_valid_answer_counts_at_once() -> None:
     """4.4: an empty list makes the owner unknown without a grace period."""
     async with validators(2) as (first, second):
-        first.says = second.says = answer(list_text("c1", "c2"))
+        first.response = second.response = http_response(list_text("c1", "c2"))
         async with following(validators=[first.url, second.url]) as follower:
-            first.says = answer(list_text())
+            first.response = http_response(list_text())
             await until(lambda: follower.view.mode is Mode.UNKNOWN)
-            assert second.asked == []
+            assert second.requests == []
 
 
 async def test_gateways_that_ask_each_other_let_a_list_end() -> None:
     """4.4: a list keeps the age that its source reports and expires after the grace period."""
     async with validator() as running:
-        running.says = answer(list_text("c1", "c2"), 200, "Age: 29")
+        running.response = http_response(list_text("c1", "c2"), 200, "Age: 29")
         async with following(validators=[running.url]) as follower:
             assert follower.view.mode is Mode.FRESH
             assert 29.0 <= (follower.confirmed_ago or 0.0) < 40.0
-            running.says = answer(list_text("c1", "c2"), 200, "Age: 30")
+            running.response = http_response(list_text("c1", "c2"), 200, "Age: 30")
             await until(lambda: "stale" in follower.status()["refused"])
 
 
 async def test_somebody_who_knows_more_can_have_it_asked() -> None:
     """4.8: a 421 from a peer triggers a refresh of the list, and repeated triggers are safe."""
     async with validator() as running:
-        running.says = answer(list_text("c1", "c2"))
+        running.response = http_response(list_text("c1", "c2"))
         async with following(interval=25.0, validators=[running.url]) as follower:
-            running.says = answer(list_text("c1", "c3"))
+            running.response = http_response(list_text("c1", "c3"))
             for _ in range(100):
                 follower.refresh()
                 await asyncio.sleep(0)
             await until(lambda: list(follower.view.peers) == ["c3"])
-            assert len(running.asked) <= 3
+            assert len(running.requests) <= 3
 
 
 async def test_a_reload_changes_where_lists_come_from(tmp_path: Path) -> None:
     """11.1: the current list stays active until the new source has delivered one."""
     path = tmp_path / "clusters.json"
     async with validator() as running:
-        running.says = answer(list_text("c1", "c2"))
+        running.response = http_response(list_text("c1", "c2"))
         async with following(validators=[running.url], interval=25.0) as follower:
             follower.configure(PeersConfig(file=path))
             assert list(follower.view.peers) == ["c2"]
@@ -183,7 +183,7 @@ async def test_a_start_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -
     """11.2: the gateway serves without a directory and reports that it is missing."""
     monkeypatch.setattr(directory, "START_SECONDS", 0.05)
     async with validator() as running:
-        running.says = None
+        running.response = None
         async with following(validators=[running.url]) as follower:
             assert follower.view.mode is Mode.UNKNOWN
             assert faults_told(follower.faults()) != []
@@ -199,12 +199,12 @@ async def test_a_receiver_that_fails_stops_nothing() -> None:
             raise RuntimeError("receiver failed")
 
     async with validator() as running:
-        running.says = answer(list_text("c1", "c2"))
+        running.response = http_response(list_text("c1", "c2"))
         peers = PeersConfig(validators=(running.url,), poll_interval=0.05)
         follower = DirectoryFollower("c1", cluster_key(1), peers, receive)
         await follower.start()
         try:
-            running.says = answer(list_text("c1", "c3"))
+            running.response = http_response(list_text("c1", "c3"))
             await until(lambda: len(calls) == 2)
             assert list(calls[1].peers) == ["c3"]
         finally:

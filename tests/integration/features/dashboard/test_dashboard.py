@@ -21,7 +21,7 @@ from smartgw.control.api.authentication import (
     TOKEN_SECONDS,
     Credentials,
     Operator,
-    PageSignIn,
+    DashboardSignIn,
 )
 from smartgw.control.api.operations import Call
 from smartgw.control.health.events import EventKind
@@ -29,7 +29,7 @@ from smartgw.features.dashboard import api as page
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw_hosts.registry.records import HostRecord
-from tests.support.api.fakes import FakeGateway, FakeHost, api_of
+from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
 from tests.support.gateway import identity_of
 from tests.support.problems.hosts import host, problems
@@ -75,7 +75,7 @@ class Visitor:
     def change(self, what: str) -> None:
         """Add an event to the gateway's change log."""
         events = self.gateway.changes.events
-        events.note(EventKind.HOST, "shop-1", what)
+        events.record(EventKind.HOST, "shop-1", what)
         events.flush(0.0)
 
 
@@ -90,7 +90,7 @@ async def answers(stream: ClientResponse) -> dict[str, Any]:
 @pytest.fixture
 async def visitor() -> AsyncIterator[Visitor]:
     gateway = FakeGateway()
-    api, credentials = api_of(gateway)
+    api, credentials = make_fake_api(gateway)
     application = api.internal("gw.internal")
     async with serving(application) as address, ClientSession() as session:
         operator = credentials.operator._token
@@ -168,7 +168,7 @@ async def test_a_page_may_do_what_its_maker_may(visitor: Visitor) -> None:
 
 def test_time_ends_codes_and_tokens_and_a_restart_does_not() -> None:
     """17.18, 17.19: codes last 2 minutes. Tokens last 12 hours on any gateway of the cluster."""
-    first, again = PageSignIn(identity_of("c1")), PageSignIn(identity_of("c1"))
+    first, again = DashboardSignIn(identity_of("c1")), DashboardSignIn(identity_of("c1"))
     assert first.token(first.code(0.0), CODE_SECONDS) is None
     token = first.token(first.code(0.0), CODE_SECONDS - 1)
     field, end = f"Bearer {token}", CODE_SECONDS - 1 + TOKEN_SECONDS
@@ -177,7 +177,7 @@ def test_time_ends_codes_and_tokens_and_a_restart_does_not() -> None:
         assert sign_in.caller(field, end) is None
     writer = first.token(first.code(0.0, Operator.caller), 1.0)
     assert again.caller(f"Bearer {writer}", 1.0) == Operator.caller
-    for other in (PageSignIn(identity_of("c2")), PageSignIn(None)):
+    for other in (DashboardSignIn(identity_of("c2")), DashboardSignIn(None)):
         assert other.caller(field, 0.0) is None
     codes = [first.code(0.0) for _ in range(MAX_CODES + 1)]
     assert [first.token(code, 1.0) is None for code in codes] == [True, *[False] * MAX_CODES]
@@ -246,7 +246,7 @@ async def test_a_browser_finds_the_page(visitor: Visitor) -> None:
 
 async def test_the_public_listener_has_no_page() -> None:
     """17.13, 17.19: dashboard tokens are valid only on the internal listener."""
-    api, credentials = api_of(FakeGateway())
+    api, credentials = make_fake_api(FakeGateway())
     token = credentials.page.token(credentials.page.code(time.time()), time.time())
     assert token is not None
     application = api.public(control=True)
@@ -260,7 +260,7 @@ async def test_a_stream_has_everything_first_and_then_what_changed(
     visitor: Visitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """17.16: errors are streamed too, and a slow reader gets only the latest state."""
-    monkeypatch.setattr(page, "EVERY", 0.01)
+    monkeypatch.setattr(page, "UPDATE_INTERVAL", 0.01)
     async with await visitor.follow("events", "hosts/none", "nothing") as stream:
         first = await answers(stream)
         assert first["events"] == {"events": [], "found": 0}
@@ -307,7 +307,7 @@ async def test_tables_begin_with_what_is_wrong(visitor: Visitor) -> None:
         *(FakeHost("shop-1"), FakeHost("shop-2"), FakeHost("shop-3", state="drained")),
         FakeHost("bank-1", state="unhealthy", apps=("bank",)),
     ]
-    gateway.feature(HostsFeature).monitor.follow(cast(list[HostRecord], hosts), [], 0.0)
+    gateway.feature(HostsFeature).monitor.apply_changes(cast(list[HostRecord], hosts), [], 0.0)
     counts = TrafficCounts()
     counts.count("shop", "shop-2", 500, 0.1)
     gateway.monitor.traffic.add(counts, 0.0)
@@ -344,9 +344,9 @@ async def test_what_serves_nobody_is_seen_at_once(visitor: Visitor) -> None:
     host_monitor = gateway.feature(HostsFeature).monitor
     records = [host("shop-1"), replace(host("bank-1", "lease_expired"), apps=("bank",))]
     gateway.all_hosts = cast(list[FakeHost], records)
-    host_monitor.follow(records, [], 0.0)
+    host_monitor.apply_changes(records, [], 0.0)
     for now in (1.0, 2.0):
-        gateway.monitor.history.follow(problems(host_monitor), now)
+        gateway.monitor.history.update(problems(host_monitor), now)
     _, found = await visitor.ask("GET", "/api/v3/problems", visitor.operator)
     assert "1 of 2 hosts in east are unreachable: bank-1" in found["problems"][0]["message"]
     _, found = await visitor.ask("GET", "/api/v3/overview/apps", visitor.operator)

@@ -10,7 +10,7 @@ import pytest
 from smartgw.base.settings.core import RateLimitsConfig
 from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
-from tests.support.api.fakes import FakeGateway, api_of
+from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.api.server import serving
 from tests.support.api.zone_stores import with_zones
 
@@ -19,7 +19,7 @@ from tests.support.api.zone_stores import with_zones
 async def gateway(request: pytest.FixtureRequest) -> AsyncIterator[FakeGateway]:
     """Yield a gateway that serves zones, with the rate limits from the test's parameter."""
     store, dns = with_zones()
-    yield FakeGateway(durable=store, dns=dns, rates=getattr(request, "param", RateLimitsConfig()))
+    yield FakeGateway(store=store, dns=dns, rates=getattr(request, "param", RateLimitsConfig()))
     await dns.stop()
 
 
@@ -33,7 +33,7 @@ async def run(
     """Yield a function that runs a command as a service and returns code, stdout and stderr."""
     for name in ("TOKEN", "TOKEN_FILE"):
         monkeypatch.delenv(f"SMARTGW_{name}", raising=False)
-    api, credentials = api_of(gateway, issuing.auth(tmp_path))
+    api, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(api.internal("localhost")) as address:
         monkeypatch.setenv("SMARTGW_ENDPOINT", address)

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from smartgw.base.settings.core import RateLimitsConfig
-from smartgw.features.dns.api.zones import MOST_FILE
-from smartgw.features.dns.cli.zones import zone_of
+from smartgw.features.dns.api.zones import MAX_ZONE_FILE_BYTES
+from smartgw.features.dns.cli.zones import infer_origin
 from tests.support.api.fakes import FakeGateway
 from tests.support.paths import DATA_DIR
 
@@ -170,7 +170,7 @@ async def test_a_file_that_cannot_be_taken_is_named(
     for name in ("a.test", "b.test", "c.test"):
         (folder / name).write_text("@ SOA ns. root. 1 2 3 4 5\n@ NS ns.\n")
     with (folder / "b.test").open("ab") as large:
-        large.truncate(MOST_FILE + 1)
+        large.truncate(MAX_ZONE_FILE_BYTES + 1)
     code, out, err = await run("zones", "import", str(folder))
     assert (code, out) == (1, "Imported 2 zones with 4 records, 1 rejected\n")
     assert f"{folder}/b.test: " in err
@@ -218,7 +218,7 @@ async def test_an_import_takes_no_more_than_its_service_may(
 )
 def test_which_zone_a_file_is_of(name: str, text: str, zone: str) -> None:
     """12.4: the name comes from the leading SOA, then $ORIGIN, then the file name."""
-    assert zone_of(Path(name), text.encode()) == zone
+    assert infer_origin(Path(name), text.encode()) == zone
 
 
 @pytest.mark.parametrize(

@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.vault import make_vault
+from smartgw.base.vault import load_encryptor
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.control.sync.acks import check_readable
 from smartgw.features.dns.records import head_key
 from smartgw.state.desired import Draft, KeyValueEntry
 from smartgw.state.interface import ChangeRefused
-from smartgw.state.kinds import Unreadable, decode, encode, key_of
+from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.dnssec.signing import DAY
 from tests.support.api.fakes import FakeGateway
-from tests.support.api.zone_stores import with_vault, with_zones
+from tests.support.api.zone_stores import with_encryption, with_zones
 from tests.support.dns.zones import wire
 from tests.support.state_stores import until
 
@@ -31,9 +31,9 @@ CHILD = wire("a.z.")
 
 @pytest.fixture
 async def gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeGateway]:
-    monkeypatch.setattr("smartgw.features.dns.keys._TICK", 0.01)
-    store, dns = with_zones(with_vault(tmp_path))
-    yield FakeGateway(durable=store, dns=dns)
+    monkeypatch.setattr("smartgw.features.dns.keys._TICK_SECONDS", 0.01)
+    store, dns = with_zones(with_encryption(tmp_path))
+    yield FakeGateway(store=store, dns=dns)
     await dns.stop()
 
 
@@ -55,13 +55,13 @@ async def zones(run: Run) -> Run:
 
 
 def problems(gateway: FakeGateway) -> dict[str, Any]:
-    return {fault.type.id: fault.facts for fault in gateway.dns.faults()}
+    return {fault.type.id: fault.facts for fault in gateway.dns.errors()}
 
 
 async def test_a_parent_of_ours_needs_nobody(zones: Run, gateway: FakeGateway) -> None:
     """8.10: the gateway sets, replaces and removes the DS record at the right times."""
     keys, clock = gateway.dns.keys, [time.time()]
-    keys.wall = lambda: clock[0]
+    keys.clock = lambda: clock[0]
 
     async def reach(state: str | None) -> None:
         def there() -> bool:
@@ -144,7 +144,7 @@ async def test_a_version_that_cannot_be_signed_is_not_in_force(zones: Run, gatew
     head = gateway.dns.store.head(CHILD)
     assert decode(key_of(head), encode(head)) == head
     assert b"PRIVATE" not in encode(head)
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         decode(key_of(head), encode(head).replace(b'"ending":false', b'"ending":[]'))
     wrong = replace(head.signing, keys=(replace(head.signing.keys[0], dnskey=bytes(68)),))
     await gateway.dns.store.put_signing(CHILD, head.signing, wrong)
@@ -159,10 +159,10 @@ async def test_an_import_over_a_spoilt_record_keeps_the_keys(zones: Run, gateway
     await zones("sign a.z")
     await zones("export a.z -o child")
     key, store = gateway.dns.keys.signing(CHILD).keys[0], gateway.durable
-    draft, revision = Draft(store.desired), store.desired.revision + 1
-    draft.take(KeyValueEntry(head_key(CHILD), b"garbage", revision, time.time()))
-    store.desired, _ = draft.done(revision, "b")
-    gateway.dns.follow(store.desired, [CHILD])
+    draft, revision = Draft(store.state), store.state.revision + 1
+    draft.apply_entry(KeyValueEntry(head_key(CHILD), b"garbage", revision, time.time()))
+    store.state, _ = draft.build(revision, "b")
+    gateway.dns.follow(store.state, [CHILD])
     await zones("import child")
     assert gateway.dns.keys.signing(CHILD).keys[0].dnskey == key.dnskey
 
@@ -170,7 +170,7 @@ async def test_an_import_over_a_spoilt_record_keeps_the_keys(zones: Run, gateway
 async def test_a_wrong_clock_takes_no_step(zones: Run, gateway: Any) -> None:
     """8.9: the status names the clock, and later the signatures that were not renewed."""
     await zones("sign a.z")
-    gateway.durable.bus_time = time.time() - DAY
+    gateway.durable.nats_time = time.time() - DAY
     assert problems(gateway) == {"gateway_clock_skew": {"minutes": 1_440, "side": "ahead of"}}
     assert "synchronize the clocks" in await zones("unsign a.z", 1)
     gateway.dns.keys.wall = lambda: time.time() + 8 * DAY
@@ -188,17 +188,17 @@ async def test_keys_follow_the_vault(zones: Run, gateway: Any, tmp_path: Path) -
     gateway.dns.hear(other("another"))
     assert "far/g would be unable to decrypt" in await zones("sign a.z", 1)
     gateway.dns.hear([])
-    unsigned = gateway.durable.desired
+    unsigned = gateway.durable.state
     await zones("sign a.z")
     head = gateway.dns.store.head(CHILD)
     with pytest.raises(ChangeRefused, match="too old"):
         check_readable(unsigned, {key_of(head): head}, [(other()[0], True)])
     await gateway.dns.stop()
-    settings = with_vault(tmp_path, "new", "vault")
-    vault: Any = make_vault(settings)
+    settings = with_encryption(tmp_path, "new", "vault")
+    vault: Any = load_encryptor(settings)
     dns: Any = with_zones(settings, gateway.durable)[1]
     dns.hear(other(vault.second, vault.key_id))
-    assert not dns.keys.needs_sealing(dns.keys.signing(CHILD))
+    assert not dns.keys.needs_reencryption(dns.keys.signing(CHILD))
     dns.hear(other(vault.key_id, vault.second))
     await until(lambda: dns.keys.signing(CHILD).keys[0].sealed.startswith(vault.key_id))
     await dns.stop()

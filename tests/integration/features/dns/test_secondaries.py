@@ -20,7 +20,7 @@ from smartgw_dns.zones.edits import is_higher
 from tests.support.dns.secondaries import secondary_table
 from tests.support.dns.tcp_client import answer, asked, connected, ended, serving
 from tests.support.dns.zone_gateways import start
-from tests.support.jetstream_api import back_up, put_back
+from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.servers import PATIENCE, Nats
 from tests.support.state_stores import BUCKET, fill, many, until
 
@@ -29,7 +29,7 @@ async def test_busy_strangers_do_not_keep_a_secondary_out(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """8.7: otherwise the secondary's zone would expire. Any notation of its address matches."""
-    monkeypatch.setattr(server, "_LEAST_IDLE_SECONDS", 2 * PATIENCE)
+    monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", 2 * PATIENCE)
     table = SecondaryConfig.model_validate(secondary_table(tmp_path, "ns2", "[0:0::1]:53"))
     async with (
         serving("127.0.0.1", "::1", connections=1) as made,
@@ -50,7 +50,7 @@ async def started_anew(bus: Nats, folder: Path) -> AsyncIterator[Callable[[], in
     table = SecondaryConfig.model_validate(secondary_table(folder, "ns2", catalog="cat.test"))
     settings = DnsConfig.model_construct(secondary=(table,))
     made = Secondaries(settings, Responder(bytes(16), 0, time.time), gateway.writer)
-    gateway.follow = lambda desired, difference: made.follow_state(
+    gateway.follow = lambda desired, difference: made.apply_state(
         desired, changed_zones(difference)
     )
     try:
@@ -71,10 +71,10 @@ async def test_the_serial_of_a_catalog_rises_after_a_restore(
             backup, known = await back_up(client, BUCKET), serial() + 200
             await fill(client, many(200))
             await until(lambda: serial() == known)
-            await put_back(client, BUCKET, backup)
+            await restore_bucket(client, BUCKET, backup)
             await until(lambda: is_higher(serial(), known))
             known = serial()
-        await put_back(client, BUCKET, backup)
+        await restore_bucket(client, BUCKET, backup)
         monkeypatch.setattr(secondaries, "_EPOCH", secondaries._EPOCH - 3_600)  # an hour later
         async with started_anew(bus, tmp_path) as serial:
             await until(lambda: is_higher(serial(), known))

@@ -1,7 +1,7 @@
 """Tests against an external parent zone served by Knot, which also acts as resolver (8.10)."""
 
 from smartgw.features.dns.survey import Answers, ZoneSurvey, parent_view
-from smartgw_dns.authority import Authority
+from smartgw_dns.authority import NameServerClient
 from smartgw_dns.dnssec.signer import ds_of
 from smartgw_dns.dnssec.signing import ParentView
 from smartgw_dns.zones.catalog import DS, Catalog
@@ -31,7 +31,7 @@ async def test_each_server_of_the_parent_is_asked() -> None:
 
         async def view(name: str) -> ParentView:
             catalog, resolvers = Catalog.of([zone("", name)]), [(knot.address, knot.port)]
-            authority = Authority(lambda: catalog, resolvers, lambda _: None, port=knot.port)
+            authority = NameServerClient(lambda: catalog, resolvers, lambda _: None, port=knot.port)
             answers = await ZoneSurvey(lambda: catalog, authority, nobody).parent(wire(name))
             return parent_view(wire(name), [KEY], answers)
 

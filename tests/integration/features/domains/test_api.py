@@ -17,11 +17,11 @@ from smartgw.features.domains import api as domains
 from smartgw.features.domains import lifecycle
 from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
-from smartgw.features.domains.records import Look, get_claim
+from smartgw.features.domains.records import ClusterCheck, get_claim
 from smartgw.features.domains.service import DomainWatcher
 from tests.e2e.drills.domain_lives import GONE, Table
 from tests.support.api import issuer as issuing
-from tests.support.api.fakes import SETTINGS, FakeGateway, api_of
+from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api
 from tests.support.api.server import serving
 from tests.support.domains.stores import FollowedStore
 
@@ -59,8 +59,8 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
     settings = Settings.model_validate(
         SETTINGS.model_dump() | {"domains": {"allow_sessions": True}}
     )
-    gateway = FakeGateway(durable=store, domains=watcher, settings=settings)
-    api, credentials = api_of(gateway, issuing.auth(tmp_path))
+    gateway = FakeGateway(store=store, domains=watcher, settings=settings)
+    api, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
     # This also applies when services must use the internal listener.
     async with serving(api.public(control=False)) as address, ClientSession() as session:
@@ -88,11 +88,11 @@ async def test_a_session_asks_and_looks_and_a_service_maps(call: Caller) -> None
 async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> None:
     """7.7: one cluster sees a corrected record first, while the other still has the old hint."""
     await call("session", "PUT", body=RESERVED)
-    claim = get_claim(call.store.desired, DOMAIN, "shop")
+    claim = get_claim(call.store.state, DOMAIN, "shop")
     assert claim is not None
     call.dns.tokens[DOMAIN].add(claim.token)
     looks = {
-        name: Look(time.time(), DomainProof.TXT, seen)
+        name: ClusterCheck(time.time(), DomainProof.TXT, seen)
         for name, seen in (("east", PROVEN), ("west", GONE))
     }
     await call.store.write(replace(claim, looks=tuple(looks.items())))
@@ -107,7 +107,7 @@ async def test_the_command_checks_again_what_was_mended_at_once(
     call: Caller, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """12.4: when run too soon, the command waits instead of repeating the previous error."""
-    monkeypatch.setattr(lifecycle, "ASKED_EVERY", 0.5)
+    monkeypatch.setattr(lifecycle, "MIN_CHECK_INTERVAL", 0.5)
     monkeypatch.setenv("SMARTGW_ENDPOINT", call.address)
     monkeypatch.setenv("SMARTGW_TOKEN", issuing.token("service"))
     await call("service", "PUT", body={})
@@ -123,7 +123,7 @@ async def test_sessions_fill_no_app_with_claims(
     call: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """7.1: an existing claim can still be repeated at the limit."""
-    monkeypatch.setattr(domains, "_MOST_CLAIMS", 1)
+    monkeypatch.setattr(domains, "_MAX_SESSION_CLAIMS", 1)
     assert (await call("session", "PUT", body=RESERVED))[0] == 201
     assert (await call("session", "PUT", body=RESERVED))[0] == 200
     other = PATH.replace("shop.example", "blog.example")

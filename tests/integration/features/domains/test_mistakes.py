@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from smartgw.features.domains import prober
-from smartgw.features.domains.proofs import PROVEN, DomainProof, ProofFault, ProofVerdict
-from smartgw_dns.authority import Authority
+from smartgw.features.domains.proofs import PROVEN, DomainProof, ProofFailure, ProofVerdict
+from smartgw_dns.authority import NameServerClient
 from smartgw_dns.dns_answer import DnsAnswer
 from tests.support.dns.resolvers import Resolver, missing
 from tests.support.domains.mistakes import MISTAKES, Tenant
@@ -39,15 +39,15 @@ async def test_the_resolver_is_not_asked_too_early(
 ) -> None:
     """7.6: the resolver would cache the negative answer for a day, whatever the tenant sets."""
     asked = list[str]()
-    resolve = Authority.resolve
+    resolve = NameServerClient.resolve
 
-    async def asking(self: Authority, name: str, rdtype: str, **options: Any) -> DnsAnswer:
+    async def asking(self: NameServerClient, name: str, rdtype: str, **options: Any) -> DnsAnswer:
         asked.append(f"{name} {rdtype}")
         return await resolve(self, name, rdtype, **options)
 
-    monkeypatch.setattr(Authority, "resolve", asking)
+    monkeypatch.setattr(NameServerClient, "resolve", asking)
     tenant = Tenant("shop.example.com", resolver.address)
-    assert (await tenant.look()).finding.reason is ProofFault.NOTHING_THERE
+    assert (await tenant.look()).finding.reason is ProofFailure.NOT_FOUND
     assert asked == []
     tenant.records[tenant.claim.domain, "CNAME"] = f"{tenant.expected(DomainProof.CNAME).value}."
     assert (await tenant.look()).finding == PROVEN
@@ -60,7 +60,7 @@ async def test_a_name_that_can_have_no_alias(domain: str, resolver: Resolver) ->
     tenant = Tenant(domain, resolver.address)
     assert DomainProof.CNAME not in [one.proof for one in tenant.all_expected]
     seen = await tenant.look()
-    assert seen.finding.reason is ProofFault.NOTHING_THERE
+    assert seen.finding.reason is ProofFailure.NOT_FOUND
     tenant.obey(seen)
     assert (await tenant.look()).finding == PROVEN
 
@@ -80,7 +80,7 @@ async def test_a_look_ends_whatever_the_dns_does(
 ) -> None:
     """7.6: a check that times out is inconclusive, like an unresponsive DNS server."""
     tenant = Tenant("shop.example.com", resolver.address)
-    monkeypatch.setattr(prober, "LONGEST", 0.1)
-    monkeypatch.setattr(Authority, "ask", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(prober, "CHECK_TIMEOUT", 0.1)
+    monkeypatch.setattr(NameServerClient, "query", lambda *_: asyncio.Event().wait())
     finding = (await tenant.look()).finding
-    assert (finding.verdict, finding.reason) == (ProofVerdict.UNCLEAR, ProofFault.NO_ANSWER)
+    assert (finding.verdict, finding.reason) == (ProofVerdict.UNCLEAR, ProofFailure.NO_ANSWER)

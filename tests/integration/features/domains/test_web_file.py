@@ -10,17 +10,17 @@ from aiohttp import web
 
 from smartgw.features.domains import prober
 from smartgw.features.domains.proofs import (
-    FILE_FOLDER,
+    PROOF_PATH_PREFIX,
     PROVEN,
-    ProofFault,
+    ProofFailure,
     ProofFinding,
     file_content,
     proof_file,
 )
-from smartgw_hosts.protocol.addresses import public
+from smartgw_hosts.protocol.addresses import check_public_ip
 
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
-LOOPBACK = partial(public, networks=[ip_network("127.0.0.0/8")])
+LOOPBACK = partial(check_public_ip, networks=[ip_network("127.0.0.0/8")])
 Answer = Callable[[web.Request], web.StreamResponse]
 
 
@@ -56,7 +56,7 @@ class Site:
             return addresses or ("127.0.0.1",)
 
         look = proof_file("shop.example.com", TOKEN, "shop")
-        look.url = f"http://shop.example.com:{self.port}{FILE_FOLDER}{TOKEN}"
+        look.url = f"http://shop.example.com:{self.port}{PROOF_PATH_PREFIX}{TOKEN}"
         return await prober.fetch(look, resolve, judge)
 
 
@@ -72,7 +72,7 @@ async def test_the_file_proves_the_domain(site: Site) -> None:
     """7.2: the file is fetched without cookies or content encoding."""
     assert await site.fetch() == PROVEN
     (request,) = site.asked
-    assert request.path == f"{FILE_FOLDER}{TOKEN}"
+    assert request.path == f"{PROOF_PATH_PREFIX}{TOKEN}"
     assert request.headers["Accept-Encoding"] == "identity"
     assert "Cookie" not in request.headers
 
@@ -83,8 +83,8 @@ async def test_the_file_proves_the_domain(site: Site) -> None:
 )
 async def test_an_address_inside_is_never_dialed(site: Site, address: str) -> None:
     """7.2: the address is validated at dial time, whatever the name resolved to earlier."""
-    finding = await site.fetch(address, judge=public)
-    assert (finding.reason, finding.seen) == (ProofFault.ADDRESS_REFUSED, address)
+    finding = await site.fetch(address, judge=check_public_ip)
+    assert (finding.reason, finding.seen) == (ProofFailure.ADDRESS_REFUSED, address)
     assert site.asked == []
 
 
@@ -99,7 +99,7 @@ async def test_a_redirect_leads_nowhere_else(site: Site, location: str) -> None:
     """7.2: a redirect may not change the host, port or protocol."""
     site.answer = lambda request: web.Response(status=302, headers={"Location": location})
     finding = await site.fetch()
-    assert (finding.reason, finding.seen) == (ProofFault.HTTP_ANSWER, f"redirect to {location}")
+    assert (finding.reason, finding.seen) == (ProofFailure.HTTP_ANSWER, f"redirect to {location}")
     assert len(site.asked) == 1
 
 
@@ -114,30 +114,30 @@ async def test_each_dial_has_its_own_judgement(site: Site) -> None:
         return next(answers)
 
     look = proof_file("shop.example.com", TOKEN, "shop")
-    look.url = f"http://shop.example.com:{site.port}{FILE_FOLDER}{TOKEN}"
+    look.url = f"http://shop.example.com:{site.port}{PROOF_PATH_PREFIX}{TOKEN}"
     finding = await prober.fetch(look, resolve, LOOPBACK)
-    assert (finding.reason, finding.seen) == (ProofFault.ADDRESS_REFUSED, "10.0.0.5")
+    assert (finding.reason, finding.seen) == (ProofFailure.ADDRESS_REFUSED, "10.0.0.5")
 
 
 async def test_a_large_or_packed_answer_is_no_proof(site: Site) -> None:
     """7.2: the limit is 1 KiB, and nothing is decompressed."""
     site.answer = lambda request: web.Response(body=b"x" * 10_000_000)
-    assert (await site.fetch()).reason is ProofFault.HTTP_ANSWER
+    assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
     packed = gzip.compress(file_content(TOKEN, "shop").encode())
     site.answer = lambda request: web.Response(body=packed, headers={"Content-Encoding": "gzip"})
-    assert (await site.fetch()).reason is ProofFault.HTTP_ANSWER
+    assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
 
 
 async def test_a_page_that_echoes_the_path_is_no_proof(site: Site) -> None:
     """7.2: the entire body must match the expected content, which depends on the app ID."""
     site.answer = lambda request: web.Response(text=f"not found: {request.path}")
-    assert (await site.fetch()).reason is ProofFault.HTTP_ANSWER
+    assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
 
 
 async def test_nobody_there(site: Site) -> None:
     """7.7: a server that is down and a name without addresses have different reasons."""
     site.answer = lambda request: web.Response(status=503)
-    assert (await site.fetch()).reason is ProofFault.HTTP_UNREACHABLE
+    assert (await site.fetch()).reason is ProofFailure.HTTP_UNREACHABLE
 
     async def nowhere(name: str) -> tuple[str, ...]:
         return ()
@@ -145,6 +145,6 @@ async def test_nobody_there(site: Site) -> None:
     look = proof_file("shop.example.com", TOKEN, "shop")
     finding = await prober.fetch(look, nowhere, LOOPBACK)
     assert (finding.reason, finding.seen) == (
-        ProofFault.HTTP_UNREACHABLE,
+        ProofFailure.HTTP_UNREACHABLE,
         "the name has no address",
     )

@@ -14,13 +14,13 @@ from smartgw.features.metering import service, usage
 from smartgw.features.metering.service import UsageLedger, today
 from smartgw.features.metering.usage import (
     MAX_DAYS,
-    MAX_DOCUMENT,
+    MAX_DOCUMENT_BYTES,
     UsageBook,
     UsageKey,
     UsageSums,
     read_document,
 )
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.bus.client import NatsClient
 from tests.support.servers import Nats
 from tests.support.state_stores import until
 
@@ -45,7 +45,7 @@ def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
         made.add("2027-01-31", {("chat", f"key{number}", 200, False, "m"): [1, 2, 3, 4, 5, 0, 6]})
     documents = made.documents("2027-01-31")
     assert len(documents) > 1
-    assert max(map(len, documents)) < MAX_DOCUMENT + 100
+    assert max(map(len, documents)) < MAX_DOCUMENT_BYTES + 100
     rows = dict(row for document in documents for row in read_document(document))
     assert len(rows) == 3_001
     assert rows[UsageKey("chat", "key7", "m")] == [1, 0, 2, 3, 4, 5, 0, 6]
@@ -88,7 +88,7 @@ def test_many_models_never_cost_a_caller_its_row(monkeypatch: pytest.MonkeyPatch
 async def test_gateways_add_up() -> None:
     """14.22: each gateway reports the total usage, and its own usage survives a restart."""
     with Nats(jetstream=True) as nats:
-        buses = [Bus([nats.url], name=name) for name in ("one", "two")]
+        buses = [NatsClient([nats.url], name=name) for name in ("one", "two")]
         one, two = (UsageLedger(settings(f"gw-{number}"), bus) for number, bus in enumerate(buses))
         for bus in buses:
             await bus.start()
@@ -107,13 +107,13 @@ async def test_gateways_add_up() -> None:
 async def test_earlier_days_are_told_from_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """14.22: a gateway drops a stored day from memory and can still report it."""
     with Nats(jetstream=True) as nats:
-        bus, day = Bus([nats.url], name="one"), today()
+        bus, day = NatsClient([nats.url], name="one"), today()
         made = UsageLedger(settings("gw-1"), bus)
         await bus.start()
         await bus.wait_connected()
         made.add(CALLS)
         monkeypatch.setattr(service, "today", lambda: day + timedelta(1))
-        monkeypatch.setattr(service, "WRITE_SECONDS", 0.01)
+        monkeypatch.setattr(service, "WRITE_INTERVAL", 0.01)
         made.start()
         await until(lambda: not made._book.rows(day.isoformat()))
         found = await made.read(day, day)

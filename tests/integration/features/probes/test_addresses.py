@@ -7,8 +7,8 @@ import dns.message
 import dns.rcode
 import pytest
 
-from smartgw.features.probes.addresses import addresses_of
-from smartgw.features.probes.findings import ProbeTicket, result_of
+from smartgw.features.probes.addresses import resolve_addresses
+from smartgw.features.probes.findings import ProbeTicket, probe_result
 from smartgw_hosts.resolver import CachingResolver
 from tests.support.dns.resolvers import Resolver, address, missing
 
@@ -17,7 +17,7 @@ NAME = "shop.example.com"
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smartgw_dns.authority.SECONDS", 50.0)
+    monkeypatch.setattr("smartgw_dns.authority.QUERY_TIMEOUT", 50.0)
 
 
 def refusing(query: dns.message.Message) -> dns.message.Message:
@@ -33,7 +33,7 @@ async def test_the_configured_resolvers_are_used() -> None:
         (refusing, (set(), "domains.resolvers: REFUSED")),
     ):
         with closing(Resolver(answering)) as resolver:
-            found, error = await addresses_of(NAME, [resolver.address], CachingResolver())
+            found, error = await resolve_addresses(NAME, [resolver.address], CachingResolver())
         assert (set(found), error) == expected
 
 
@@ -44,6 +44,6 @@ async def test_errors_of_the_system_resolver(code: int, finding: str) -> None:
     def lookup(name: str) -> tuple[str, ...]:
         raise socket.gaierror(code, "no luck")
 
-    _, error = await addresses_of(NAME, (), CachingResolver(lookup=lookup))
-    result = result_of(ProbeTicket(NAME, "nonce", 1, None, False, 80), (), error)
+    _, error = await resolve_addresses(NAME, (), CachingResolver(lookup=lookup))
+    result = probe_result(ProbeTicket(NAME, "nonce", 1, None, False, 80), (), error)
     assert [one["finding"] for one in result["findings"]] == [finding]

@@ -43,7 +43,7 @@ def budgets(units: int) -> list[Budget]:
 
 
 async def charge(meter: Meter, units: int) -> ChargeOutcome:
-    return await meter.charge(budgets(units), of_app=True)
+    return await meter.charge(budgets(units), for_app=True)
 
 
 async def until_used(meter: Meter, units: int) -> None:

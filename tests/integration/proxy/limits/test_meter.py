@@ -12,7 +12,7 @@ import pytest
 from smartgw.base.client_ip import identity_key
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.limits import budgets
-from smartgw.proxy.limits.budgets import Budget, Charged, Left, MemoryBudgets, Refused, Unavailable
+from smartgw.proxy.limits.budgets import Budget, Charged, BudgetBalance, MemoryBudgets, Refused, Unavailable
 from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
@@ -79,7 +79,7 @@ async def test_a_batch_that_never_fits(meter: Meter) -> None:
     refused = await meter.charge(batch(11, session=10))
     assert isinstance(refused, Refused)
     assert refused.wait is None
-    assert refused.left[0] == Left(600, 600, 0)
+    assert refused.left[0] == BudgetBalance(600, 600, 0)
 
 
 async def test_a_used_up_quota_waits_for_midnight(meter: Meter) -> None:
@@ -119,7 +119,7 @@ async def test_a_store_that_is_away_serves_nobody() -> None:
 
 def test_quotas_in_memory_are_bounded_and_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     """6.7: a flood of identities is rejected instead of resetting an existing quota."""
-    monkeypatch.setattr(budgets, "MOST_QUOTAS", 1_000)
+    monkeypatch.setattr(budgets, "MAX_QUOTAS", 1_000)
     memory = MemoryBudgets(Table(Span.of(60), 1_000))
     now = 10 * DAY
     for number in range(1_000):

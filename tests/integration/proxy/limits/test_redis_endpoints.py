@@ -17,7 +17,7 @@ from cryptography.x509.oid import NameOID
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits import redis_discovery
 from smartgw.proxy.limits.redis_connection import StoreError
-from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
+from smartgw.proxy.limits.redis_discovery import RedisTarget, RedisAddress
 from tests.support.paths import REPO
 from tests.support.servers import Valkey, free_port
 from tests.support.shared_counters import asking
@@ -59,33 +59,33 @@ class Member(Valkey):
 
     @property
     def id(self) -> str:
-        return self.ask("CLUSTER", "MYID").splitlines()[1]
+        return self.request("CLUSTER", "MYID").splitlines()[1]
 
 
 async def test_sentinels_name_the_primary_and_its_successor() -> None:
     """6.6: the primary that the Sentinels report is used, including after a failover."""
     with Valkey() as primary, Valkey("--replicaof", "127.0.0.1", str(primary.port)) as replica:
-        await until(lambda: "slave0" in primary.ask("INFO", "replication"))
+        await until(lambda: "slave0" in primary.request("INFO", "replication"))
         with Sentinel(primary) as sentinel:
-            addresses = (StoreAddress("127.0.0.1", 1), StoreAddress("127.0.0.1", sentinel.port))
-            places = Places("sentinel", addresses, primary="counters", password=None)
+            addresses = (RedisAddress("127.0.0.1", 1), RedisAddress("127.0.0.1", sentinel.port))
+            places = RedisTarget("sentinel", addresses, primary="counters", password=None)
             async with asking(places) as asker:
                 asker.ask("app x 1")
                 assert (await asker.answers(1))[0][0] == 0
-                assert "app x 1" in primary.ask("KEYS", "*")
-                await until(lambda: str(replica.port) in sentinel.ask("SENTINEL REPLICAS counters"))
+                assert "app x 1" in primary.request("KEYS", "*")
+                await until(lambda: str(replica.port) in sentinel.request("SENTINEL REPLICAS counters"))
                 primary.kill()
                 await until(lambda: not asker.up)
                 await until(lambda: asker.up)
                 asker.ask("app x 2")
                 assert (await asker.answers(1))[0][0] == 0
-                assert "app x 2" in replica.ask("KEYS", "*")
+                assert "app x 2" in replica.request("KEYS", "*")
 
 
 async def test_a_name_that_no_sentinel_knows() -> None:
     """6.6: the error says that no Sentinel knows the primary."""
     with Valkey() as primary, Sentinel(primary) as sentinel:
-        places = Places("sentinel", (StoreAddress("127.0.0.1", sentinel.port),), primary="other")
+        places = RedisTarget("sentinel", (RedisAddress("127.0.0.1", sentinel.port),), primary="other")
         with pytest.raises(StoreError) as raised:
             await redis_discovery.connect(places, "c1")
         assert raised.value.fault is StoreFault.REFUSED
@@ -94,28 +94,28 @@ async def test_a_name_that_no_sentinel_knows() -> None:
 async def test_a_redis_cluster_is_asked_where_our_slot_is() -> None:
     """6.6: all counters share one hash tag, and the client follows the slot when it moves."""
     with Member() as one, Member() as other:
-        one.ask("CLUSTER", "MEET", "127.0.0.1", str(other.port), other.options[-1])
-        one.ask("CLUSTER", "ADDSLOTSRANGE", "0", "8191")
-        other.ask("CLUSTER", "ADDSLOTSRANGE", "8192", "16383")
+        one.request("CLUSTER", "MEET", "127.0.0.1", str(other.port), other.options[-1])
+        one.request("CLUSTER", "ADDSLOTSRANGE", "0", "8191")
+        other.request("CLUSTER", "ADDSLOTSRANGE", "8192", "16383")
         for member in (one, other):
             await until(lambda m=member: "cluster_state:ok" in m.ask("CLUSTER", "INFO"))  # type: ignore[misc]
         owner, rest = (one, other) if SLOT < 8192 else (other, one)
-        places = Places("cluster", (StoreAddress("127.0.0.1", rest.port),))
+        places = RedisTarget("cluster", (RedisAddress("127.0.0.1", rest.port),))
         async with asking(places) as asker:
             asker.ask("app x 1")
             assert (await asker.answers(1))[0][0] == 0
-            assert int(owner.ask("CLUSTER", "COUNTKEYSINSLOT", str(SLOT))[1:]) > 0
+            assert int(owner.request("CLUSTER", "COUNTKEYSINSLOT", str(SLOT))[1:]) > 0
             # The slot moves, as an operator would move it.
-            owner.ask("FLUSHALL")
-            rest.ask("CLUSTER", "SETSLOT", str(SLOT), "NODE", rest.id)
-            owner.ask("CLUSTER", "SETSLOT", str(SLOT), "NODE", rest.id)
+            owner.request("FLUSHALL")
+            rest.request("CLUSTER", "SETSLOT", str(SLOT), "NODE", rest.id)
+            owner.request("CLUSTER", "SETSLOT", str(SLOT), "NODE", rest.id)
             asker.ask("app x 1")
             await asker.answers(1)
             assert asker.shared.breaker.fault is StoreFault.MOVED
             await until(lambda: asker.up)
             asker.ask("app x 1")
             assert (await asker.answers(1))[0][0] == 0
-            assert int(rest.ask("CLUSTER", "COUNTKEYSINSLOT", str(SLOT))[1:]) > 0
+            assert int(rest.request("CLUSTER", "COUNTKEYSINSLOT", str(SLOT))[1:]) > 0
 
 
 def certificate(folder: Path) -> tuple[Path, Path]:
@@ -197,7 +197,7 @@ async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
         port = end.sockets[0].getsockname()[1]
         trusting = ssl.create_default_context(cafile=public)
         async with asking(
-            Places("standalone", (StoreAddress("localhost", port),), tls=trusting)
+            RedisTarget("standalone", (RedisAddress("localhost", port),), tls=trusting)
         ) as asker:
             asker.ask("app x 1")
             assert (await asker.answers(1))[0][0] == 0
@@ -207,7 +207,7 @@ async def test_tls_with_an_authority_of_its_own(tmp_path: Path) -> None:
         ):
             with pytest.raises(StoreError) as raised:
                 await redis_discovery.connect(
-                    Places("standalone", (StoreAddress(host, port),), tls=tls), "c1"
+                    RedisTarget("standalone", (RedisAddress(host, port),), tls=tls), "c1"
                 )
             assert raised.value.fault is StoreFault.TLS
         await stop_listening(end)
@@ -218,11 +218,11 @@ async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
     """6.6: a local server needs no port, and the configured database is selected."""
     path = tmp_path / "v.sock"
     with Valkey("--unixsocket", str(path)) as server:
-        places = Places("standalone", (StoreAddress(path=str(path)),), database=3)
+        places = RedisTarget("standalone", (RedisAddress(path=str(path)),), database=3)
         async with asking(places) as asker:
             asker.ask("app x 1")
             assert (await asker.answers(1))[0][0] == 0
-        assert "db3" in server.ask("INFO", "keyspace")
+        assert "db3" in server.request("INFO", "keyspace")
 
 
 async def test_the_example_of_a_configuration_is_enough() -> None:
@@ -230,12 +230,12 @@ async def test_the_example_of_a_configuration_is_enough() -> None:
     text = (REPO / "infra/valkey/valkey.conf").read_text()
     digest = hashlib.sha256(b"secret").hexdigest()
     with Valkey(config=text.replace("#" + "0" * 64, f"#{digest}")) as server:
-        address = StoreAddress("127.0.0.1", server.port)
-        places = Places("standalone", (address,), username="smartgw", password="secret")
+        address = RedisAddress("127.0.0.1", server.port)
+        places = RedisTarget("standalone", (address,), username="smartgw", password="secret")
         async with asking(places) as asker:
             asker.ask("app x 1")
             assert (await asker.answers(1))[0] == (0, [1, 60_000_000])
-        assert server.ask("GET", "x").startswith("-NOAUTH")
+        assert server.request("GET", "x").startswith("-NOAUTH")
 
 
 @pytest.mark.parametrize(
@@ -251,10 +251,10 @@ async def test_what_is_no_address(answer: bytes) -> None:
         writer.close()
 
     async with listening(say) as port:
-        address = StoreAddress("127.0.0.1", port)
+        address = RedisAddress("127.0.0.1", port)
         for places in (
-            Places("sentinel", (address,), primary="counters"),
-            Places("cluster", (address,)),
+            RedisTarget("sentinel", (address,), primary="counters"),
+            RedisTarget("cluster", (address,)),
         ):
             with pytest.raises(StoreError):
                 await redis_discovery.connect(places, "c1")

@@ -10,9 +10,9 @@ import pytest
 
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits import shared_counters
-from smartgw.proxy.limits.redis_connection import StoreBreaker
-from smartgw.proxy.limits.redis_discovery import Places, StoreAddress
-from smartgw.proxy.limits.shared_counters import BROKEN
+from smartgw.proxy.limits.redis_connection import RedisBreaker
+from smartgw.proxy.limits.redis_discovery import RedisTarget, RedisAddress
+from smartgw.proxy.limits.shared_counters import CHECK_FAILED
 from tests.support.relays import Relay
 from tests.support.servers import Valkey, free_port
 from tests.support.shared_counters import MINUTE, asking, at, through
@@ -72,7 +72,7 @@ async def test_nobody_waits_for_a_store_that_is_frozen() -> None:
             start = time.monotonic()
             asker.ask("app x frozen", units=5)
             ((wait, _),) = await asker.answers(1)
-            assert wait == BROKEN
+            assert wait == CHECK_FAILED
             assert time.monotonic() - start >= 0.05
             assert not asker.ask("app x frozen")
             assert asker.shared.breaker.fault is StoreFault.TIMEOUT
@@ -86,10 +86,10 @@ async def test_nobody_waits_for_a_store_that_is_frozen() -> None:
 
 def test_a_store_that_is_back_is_noticed_within_2_s() -> None:
     """6.6: the next probe comes soon enough, however long the outage lasted."""
-    breaker = StoreBreaker(60.0)
+    breaker = RedisBreaker(60.0)
     longest = max(breaker.delay() for _ in range(1_000))
     # Allow for jitter and for a failing probe that is in flight when Redis returns.
-    assert 1.2 * longest + shared_counters._CONNECT_SECONDS < 2
+    assert 1.2 * longest + shared_counters._CONNECT_TIMEOUT < 2
 
 
 async def test_a_killed_store_is_used_again_when_it_is_back() -> None:
@@ -100,7 +100,7 @@ async def test_a_killed_store_is_used_again_when_it_is_back() -> None:
                 asker.ask("app x 1")
             server.kill()
             verdicts = await asker.answers(10)
-            assert all(wait in (0, BROKEN) for wait, _ in verdicts)
+            assert all(wait in (0, CHECK_FAILED) for wait, _ in verdicts)
             await until(lambda: asker.counters.redis_errors[StoreFault.REFUSED] >= 2)
             assert not asker.ask("app x 1")
             server.start()
@@ -113,7 +113,7 @@ async def test_a_store_that_forgot_the_script_is_told_it_again() -> None:
     """6.6: nothing was charged on NOSCRIPT, so the check is retried with the script."""
     with Valkey() as server:
         async with asking(at(server)) as asker:
-            server.ask("SCRIPT", "FLUSH")
+            server.request("SCRIPT", "FLUSH")
             asker.ask("app x 1")
             asker.ask("app x 1")
             assert [used for _, (used, _) in await asker.answers(2)] == [1, 2]
@@ -143,14 +143,14 @@ async def test_a_store_that_refuses(
     """6.6: this covers a server that has become a replica or is out of memory."""
     with Valkey() as server:
         async with asking(at(server)) as asker:
-            server.ask(*break_it)
+            server.request(*break_it)
             asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == BROKEN
+            assert (await asker.answers(1))[0][0] == CHECK_FAILED
             assert not asker.ask("app x 1")
             assert asker.shared.breaker.fault is fault
             await until(lambda: asker.counters.redis_errors[fault] > 2)
             assert not asker.up
-            server.ask(*mend_it)
+            server.request(*mend_it)
             await until(lambda: asker.up)
 
 
@@ -159,8 +159,8 @@ async def test_a_store_that_loads_is_waited_for() -> None:
     with Valkey("--key-load-delay", "1000", "--loading-process-events-interval-bytes", "1024") as s:
         for start in range(0, 2_000, 100):
             pairs = " ".join(f"key-{number} value" for number in range(start, start + 100))
-            s.ask(f"MSET {pairs}")
-        s.ask("SAVE")
+            s.request(f"MSET {pairs}")
+        s.request("SAVE")
         s.kill()
         s.spawn()
         async with asking(at(s), up=False) as asker:
@@ -186,7 +186,7 @@ async def test_a_slow_store_is_left_alone_until_it_is_quick() -> None:
         async with asking(through(relay), budget=0.05) as asker:
             relay.delay = 0.1
             asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == BROKEN
+            assert (await asker.answers(1))[0][0] == CHECK_FAILED
             await until(lambda: asker.counters.redis_errors[StoreFault.TIMEOUT] > 2)
             assert not asker.up
             relay.delay = 0.0
@@ -209,7 +209,7 @@ async def test_an_answer_of_the_wrong_kind(answer: bytes) -> None:
         async with asking(through(relay)) as asker:
             relay.answer = answer
             asker.ask("app x 1")
-            assert (await asker.answers(1))[0][0] == BROKEN
+            assert (await asker.answers(1))[0][0] == CHECK_FAILED
             await until(lambda: asker.shared.breaker.fault is StoreFault.BAD_REPLY)
             relay.answer = None
             await until(lambda: asker.up)
@@ -221,7 +221,7 @@ async def test_a_store_that_is_not_there() -> None:
         ("127.0.0.1", StoreFault.REFUSED),
         ("no-such-name.invalid", StoreFault.DNS),
     ):
-        places = Places("standalone", (StoreAddress(host, free_port()),))
+        places = RedisTarget("standalone", (RedisAddress(host, free_port()),))
         async with asking(places, up=False) as asker:
             await until(lambda: asker.shared.breaker.fault is not None)
             assert asker.shared.breaker.fault in (fault, StoreFault.TIMEOUT)
@@ -250,4 +250,4 @@ async def test_too_many_waiting_are_decided_without_the_store() -> None:
             took = [asker.ask("app x 1", limit=10**6) for _ in range(10_000)]
             assert took.count(False) == 10_000 - 8_192
             answers = await asker.answers(8_192)
-            assert all(wait in (0, BROKEN) for wait, _ in answers)
+            assert all(wait in (0, CHECK_FAILED) for wait, _ in answers)

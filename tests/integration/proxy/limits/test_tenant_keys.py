@@ -8,9 +8,9 @@ import pytest
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.budgets import BUCKET_SPAN, DAY_SPAN
 from smartgw.proxy.limits.redis_connection import pack
-from smartgw.proxy.limits.shared_counters import BROKEN, words
+from smartgw.proxy.limits.shared_counters import CHECK_FAILED, build_command
 from smartgw.proxy.limits.window import DAY
-from tests.support.lua_limiter import START, Script, nobody
+from tests.support.lua_limiter import START, Script, unused_callback
 from tests.support.servers import Valkey
 from tests.support.shared_counters import MINUTE, asking, at
 
@@ -31,9 +31,9 @@ def script(server: Valkey) -> Iterator[Script]:
 
 def charge(script: Script, tenant: str, caller: int, span: int, now: int) -> int:
     check = f"{tenant} {caller}", 1_000, span, 1, 0
-    batch = words([([check], nobody, None, 0.0, tenant)])
+    batch = build_command([([check], unused_callback, None, 0.0, tenant)])
     command = ["EVALSHA", script.digest, *batch[2:], "keys ", QUOTA, tenant, now]
-    return int(script.ask(pack(command))[0][1])
+    return int(script.execute(pack(command))[0][1])
 
 
 @pytest.mark.parametrize("span", [MINUTE, 60 * MINUTE, BUCKET_SPAN, DAY_SPAN])
@@ -42,11 +42,11 @@ def test_keys_count_once_and_until_they_have_expired(script: Script, span: int) 
     for period in range(5):
         now = START + period * step
         assert {charge(script, "noisy", caller, span, now) for caller in range(QUOTA)} == {0}
-        assert charge(script, "noisy", 99, span, now) == BROKEN
+        assert charge(script, "noisy", 99, span, now) == CHECK_FAILED
         assert charge(script, "quiet", period, span, now) == 0
     later = START + 9 * step
     waits = [charge(script, "noisy", 100 + caller, span, later) for caller in range(QUOTA + 1)]
-    assert waits == [0] * QUOTA + [BROKEN]
+    assert waits == [0] * QUOTA + [CHECK_FAILED]
 
 
 def test_all_window_lengths_share_one_quota(script: Script) -> None:
@@ -62,22 +62,22 @@ async def test_the_quota_holds_across_processes(server: Valkey) -> None:
             for caller in range(30):
                 for tenant in waits if caller < 5 else ("noisy", ""):
                     check = asker.check(f"{tenant} {number} {caller}")
-                    assert asker.shared.ask([check], record, waits[tenant], tenant)
+                    assert asker.shared.submit([check], record, waits[tenant], tenant)
             asker.ask("last")
             await asker.answers(1)
             assert asker.up
-    assert waits == {"noisy": [0] * QUOTA + [BROKEN] * 50, "quiet": [0] * 10, "": [0] * 60}
+    assert waits == {"noisy": [0] * QUOTA + [CHECK_FAILED] * 50, "quiet": [0] * 10, "": [0] * 60}
 
 
 async def test_one_tenant_cannot_fill_the_queue(server: Valkey) -> None:
     async with asking(at(server)) as asker:
         checks = [asker.check("key")]
-        queued = [asker.shared.ask(checks, nobody, None, "noisy") for _ in range(9_000)]
+        queued = [asker.shared.submit(checks, unused_callback, None, "noisy") for _ in range(9_000)]
         assert not queued[-1]
-        assert asker.shared.ask(checks, nobody, None, "quiet")
+        assert asker.shared.submit(checks, unused_callback, None, "quiet")
         asker.ask("last")
         await asker.answers(1)
-        assert asker.shared.ask(checks, nobody, None, "noisy")
+        assert asker.shared.submit(checks, unused_callback, None, "noisy")
 
 
 def record(waits: list[int], wait: int, results: object) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.redis_connection import pack
-from smartgw.proxy.limits.shared_counters import BROKEN, SCRIPT, Check, words
+from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SCRIPT, Check, build_command
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import Window
 from tests.support.gateway import wait_until
@@ -20,7 +20,7 @@ from tests.support.lua_limiter import (
     START,
     Script,
     compare,
-    nobody,
+    unused_callback,
 )
 from tests.support.servers import Valkey
 
@@ -61,17 +61,17 @@ def test_clocks_that_jump_agree(script: Script) -> None:
             times.append(now)
             waits.append(window.charge(now, 2, 20, MINUTE))
         check = (f"jump {number}", 20, MINUTE.length, 2, 0)
-        answers = script.ask(*(script.command([check], now) for now in times))
+        answers = script.execute(*(script.command([check], now) for now in times))
         assert [wait for _, wait, *_ in answers] == waits
 
 
 def test_one_batch_is_many_checks(script: Script) -> None:
     """R13: a batch is evaluated in order, so 100 of 200 checks pass when 100 units are left."""
     checks: list[Check] = [("batch", 600, MINUTE.length, 500, 0)]
-    script.ask(script.command(checks, START))
-    batch = words([([("batch", 600, MINUTE.length, 1, 0)], nobody, None, 0.0, "")] * 200)
+    script.execute(script.command(checks, START))
+    batch = build_command([([("batch", 600, MINUTE.length, 1, 0)], unused_callback, None, 0.0, "")] * 200)
     command = pack(["EVALSHA", script.digest, *batch[2:], START + 1])
-    ((_, *answer),) = script.ask(command)
+    ((_, *answer),) = script.execute(command)
     assert answer[::3].count(0) == 100
     assert answer[1::3] == [*range(501, 601), *[600] * 100]
 
@@ -79,12 +79,12 @@ def test_one_batch_is_many_checks(script: Script) -> None:
 def test_a_group_is_taken_whole_or_not_at_all(script: Script) -> None:
     """8.5: several windows and a quota are charged together or not at all."""
     group: list[Check] = [("g1", 600, MINUTE.length, 10, 0), ("g2", 9, MINUTE.length, 10, 0)]
-    ((_, wait, *results),) = script.ask(script.command(group, START))
+    ((_, wait, *results),) = script.execute(script.command(group, START))
     assert (wait, results) == (-1, [0, 0, 0, 0])
     group[1] = ("g2", 15, MINUTE.length, 10, 0)
-    ((_, wait, *results),) = script.ask(script.command(group, START))
+    ((_, wait, *results),) = script.execute(script.command(group, START))
     assert (wait, results) == (0, [10, 60 * SECOND, 10, 60 * SECOND])
-    ((_, wait, *results),) = script.ask(script.command(group, START + 1))
+    ((_, wait, *results),) = script.execute(script.command(group, START + 1))
     assert (wait, results) == (60 * SECOND - 1, [10, 60 * SECOND - 1, 10, 60 * SECOND - 1])
 
 
@@ -100,18 +100,18 @@ def test_a_group_is_taken_whole_or_not_at_all(script: Script) -> None:
 )
 def test_what_no_gateway_wrote_is_left_alone(script: Script, words: list[str]) -> None:
     """6.6: a key with unexpected content is reported and does not affect other checks."""
-    script.ask(pack(["DEL", "alien"]), pack(words))
-    before = script.ask(pack(["DUMP", "alien"]))
+    script.execute(pack(["DEL", "alien"]), pack(words))
+    before = script.execute(pack(["DUMP", "alien"]))
     group: list[Check] = [("beside", 5, MINUTE.length, 1, 0), ("alien", 5, MINUTE.length, 1, 0)]
-    ((_, wait, *_),) = script.ask(script.command(group, START))
+    ((_, wait, *_),) = script.execute(script.command(group, START))
     quota: list[Check] = [("alien", 5, 0, 1, 0)]
-    ((_, of_quota, *_),) = script.ask(script.command(quota, START))
+    ((_, of_quota, *_),) = script.execute(script.command(quota, START))
     alone: list[Check] = [("beside", 5, MINUTE.length, 1, 0)]
-    ((_, other, used, _),) = script.ask(script.command(alone, START))
-    assert (of_quota, other, used) == (BROKEN, 0, 1)
-    assert wait == BROKEN
-    assert script.ask(pack(["DUMP", "alien"])) == before
-    script.ask(pack(["DEL", "beside"]))
+    ((_, other, used, _),) = script.execute(script.command(alone, START))
+    assert (of_quota, other, used) == (CHECK_FAILED, 0, 1)
+    assert wait == CHECK_FAILED
+    assert script.execute(pack(["DUMP", "alien"])) == before
+    script.execute(pack(["DEL", "beside"]))
 
 
 def test_a_full_key_takes_little_memory(script: Script) -> None:
@@ -121,8 +121,8 @@ def test_a_full_key_takes_little_memory(script: Script) -> None:
         script.command([(key, 600, MINUTE.length, 1, 0)], START + number * 251_000)
         for number in range(400)
     ]
-    script.ask(*commands)
-    size, ttl = script.ask(pack(["MEMORY", "USAGE", key]), pack(["PTTL", key]))
+    script.execute(*commands)
+    size, ttl = script.execute(pack(["MEMORY", "USAGE", key]), pack(["PTTL", key]))
     assert size <= 1331
     assert 60_000 < ttl <= 120_000
 
@@ -132,16 +132,16 @@ def test_callers_of_one_request_are_gone_within_two_windows(script: Script) -> N
     count, span = 20_000, Span.of(1).length
 
     def memory() -> int:
-        text = script.ask(pack(["INFO", "memory"]))[0].decode()
+        text = script.execute(pack(["INFO", "memory"]))[0].decode()
         return int(text.partition("used_memory:")[2].split()[0])
 
-    script.ask(pack(["FLUSHALL"]))
+    script.execute(pack(["FLUSHALL"]))
     before = memory()
     for first in range(0, count, 200):
         names = (
             f"sg1:{{eu-1}}:app shop 10.1.{n >> 8}.{n & 255}" for n in range(first, first + 200)
         )
-        batch = words([([(name, 600, span, 1, 0)], nobody, None, 0.0, "") for name in names])
-        script.ask(pack(["EVALSHA", script.digest, *batch[2:], START]))
+        batch = build_command([([(name, 600, span, 1, 0)], unused_callback, None, 0.0, "") for name in names])
+        script.execute(pack(["EVALSHA", script.digest, *batch[2:], START]))
     assert memory() - before < count * 250
-    wait_until(lambda: script.ask(pack(["DBSIZE"])) == [0])
+    wait_until(lambda: script.execute(pack(["DBSIZE"])) == [0])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.proxy.plugins.forward_auth import AskService, ServiceFailure
+from smartgw.proxy.plugins.forward_auth import AuthRequest, ServiceFailure
 from smartgw.proxy.plugins.login_services import LoginServices
 from smartgw.routing.rules.document import UpstreamUrl
 from tests.support.servers import free_port
@@ -24,15 +24,15 @@ class Asking:
 async def test_a_service_that_is_down_keeps_no_request() -> None:
     """3.12: a request keeps its connection alive, which may hold 19 MiB of unread responses."""
     dialer: Any = SimpleNamespace(
-        allowed=lambda _, found, __: found, is_own=lambda *_: False, tls_for_urls=lambda _: True
+        allowed=lambda _, found, __: found, is_own_listener=lambda *_: False, tls_for_urls=lambda _: True
     )
     exchange: Any = Asking()
     services, kept = LoginServices(dialer), weakref.ref(exchange)
     told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-    asked = AskService(UpstreamUrl(False, "127.0.0.1", free_port()), ())
+    asked = AuthRequest(UpstreamUrl(False, "127.0.0.1", free_port()), ())
     gc.disable()
     try:
-        services.ask(exchange, asked, lambda _, result: told.set_result(result))
+        services.submit(exchange, asked, lambda _, result: told.set_result(result))
         del exchange
         assert await told == ServiceFailure("refused the connection")
         assert kept() is None
@@ -66,15 +66,15 @@ async def test_the_log_names_the_service_and_the_cause(
         writer.close()
 
     dialer: Any = SimpleNamespace(
-        allowed=lambda _, found, __: found, is_own=lambda *_: False, tls_for_urls=lambda _: True
+        allowed=lambda _, found, __: found, is_own_listener=lambda *_: False, tls_for_urls=lambda _: True
     )
     exchange: Any = Asking()
     services = LoginServices(dialer)
     told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        asked = AskService(UpstreamUrl(https, "127.0.0.1", port, "/?key=secret"), ())
-        services.ask(exchange, asked, lambda _, result: told.set_result(result))
+        asked = AuthRequest(UpstreamUrl(https, "127.0.0.1", port, "/?key=secret"), ())
+        services.submit(exchange, asked, lambda _, result: told.set_result(result))
         result = await told
         await services.stop()
     assert result == ServiceFailure(cause)

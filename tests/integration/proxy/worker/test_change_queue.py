@@ -10,17 +10,17 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.base.vault import Vault
+from smartgw.base.vault import Encryptor
 from smartgw.features.apps.queries import changed_apps, routing_update
 from smartgw.features.apps.records import PLATFORM, RulesHead, register
-from smartgw.proxy.app_rules import ruled
+from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.proxy.worker import change_queue
 from smartgw.proxy.worker.channel import Ack, Channel, Message, Publication
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.topics import APPS, APPS_COMMITTED, IN_FORCE
+from smartgw.proxy.worker.topics import APPS, APPS_COMMITTED, APPLIED_BARRIER
 from smartgw.routing.table import AppUpdate
 from smartgw.state.kinds import Record
-from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, responding, until
+from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, static_response_rules, until
 from tests.support.servers import PATIENCE
 
 
@@ -31,11 +31,11 @@ class Compiler:
         self.started: Counter[str] = Counter()
         self.permits = threading.Semaphore(0)
 
-    def __call__(self, update: AppUpdate, vault: Vault | None) -> AppUpdate:
+    def __call__(self, update: AppUpdate, vault: Encryptor | None) -> AppUpdate:
         self.started[update.app_id] += 1
         if threading.current_thread() is not threading.main_thread():
             assert self.permits.acquire(timeout=PATIENCE)
-        return ruled(update, vault)
+        return with_compiled_rules(update, vault)
 
     def unblock(self) -> None:
         self.permits.release(1_000)
@@ -44,7 +44,7 @@ class Compiler:
 @pytest.fixture
 async def compiler(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compiler]:
     made = Compiler()
-    monkeypatch.setattr(change_queue, "ruled", made)
+    monkeypatch.setattr(change_queue, "with_compiled_rules", made)
     yield made
     made.unblock()
 
@@ -58,13 +58,13 @@ async def gateway(compiler: Compiler, monkeypatch: pytest.MonkeyPatch) -> AsyncI
 
 
 def short(app_id: str, tenant: str, text: str, **app: Any) -> list[Record]:
-    return app_with_rules(app_id, tenant, responding(text), **app)
+    return app_with_rules(app_id, tenant, static_response_rules(text), **app)
 
 
 def long(app_id: str, tenant: str, text: str, **app: Any) -> list[Record]:
     """Return an app whose rules are long enough to be compiled in a thread."""
     padding = {"headers": {"request": {"add": {"a": "x" * 5_000, "b": "x" * 5_000}}}}
-    rules = {"plugins": [padding, *responding(text)["plugins"]]}
+    rules = {"plugins": [padding, *static_response_rules(text)["plugins"]]}
     return app_with_rules(app_id, tenant, rules, **app)
 
 
@@ -98,11 +98,11 @@ async def test_a_generation_is_published_although_writes_keep_coming(
     gateway: LocalPlane, compiler: Compiler
 ) -> None:
     gateway.write(long("noisy", "noisy", "first"))
-    first = asyncio.create_task(gateway.plane.in_force())
+    first = asyncio.create_task(gateway.plane.wait_applied())
     await until(lambda: compiler.started)
     for number in range(20):
         gateway.write(long("noisy", "noisy", f"write {number}"))
-    await until(lambda: gateway.plane.local.routes._registering is None)
+    await until(lambda: gateway.plane.local.routes._register_timer is None)
     assert not first.done()
     compiler.permits.release()
     await until(first.done)
@@ -131,7 +131,7 @@ async def test_a_suspension_overtakes_the_apps_own_backlog(
     gateway: LocalPlane, compiler: Compiler
 ) -> None:
     gateway.write(long("noisy", "noisy", "first"))
-    first = asyncio.create_task(gateway.plane.in_force())
+    first = asyncio.create_task(gateway.plane.wait_applied())
     await until(lambda: compiler.started)
     gateway.write(long("noisy", "noisy", "second", state="suspended"))
     await answers(gateway, "noisy", "app_suspended")
@@ -177,12 +177,12 @@ async def test_a_worker_goes_on_with_its_messages_during_a_backlog(
 
     async def send(change: list[Record]) -> None:
         difference = gateway.store(change)
-        for part in APPS.split(changed_apps(difference), partial(routing_update, gateway.desired)):
+        for part in APPS.split(changed_apps(difference), partial(routing_update, gateway.state)):
             await worker._handle(Publication(APPS.name, part))
         await worker._handle(Publication(APPS_COMMITTED.name, ()))
 
     await send(long("noisy", "noisy", "new"))
-    await worker._handle(Ack(IN_FORCE.name, 1))
+    await worker._handle(Ack(APPLIED_BARRIER.name, 1))
     await send(short("quiet", "quiet", "new"))
     await send([register(app_id="noisy", tenant="noisy", state="suspended")])
     await answers(gateway, "quiet", "new")
@@ -190,4 +190,4 @@ async def test_a_worker_goes_on_with_its_messages_during_a_backlog(
     assert not sent
     compiler.unblock()
     await until(lambda: sent)
-    assert sent == [Ack(IN_FORCE.name, 1)]
+    assert sent == [Ack(APPLIED_BARRIER.name, 1)]

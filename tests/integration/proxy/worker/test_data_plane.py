@@ -18,9 +18,9 @@ from smartgw.features.apps.records import RulesHead, register
 from smartgw.proxy.worker.channel import Ack, Message, Signal
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.topics import IN_FORCE
+from smartgw.proxy.worker.topics import APPLIED_BARRIER
 from smartgw.routing.table import HostUpdate
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from tests.support.gateway import identity_of
@@ -114,7 +114,7 @@ async def until(condition: Callable[[], object]) -> None:
 async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     """Yield a running rig without any hosts."""
     # Otherwise the data plane would retune this process's garbage collector.
-    monkeypatch.setattr("smartgw.base.os.memory.keep_for_traffic", lambda: None)
+    monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
     listening = socket.create_server(("127.0.0.1", 0))
     settings = Settings.model_validate(
         {
@@ -140,7 +140,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
 def links(rig: Rig) -> tuple[int, int]:
     """Return the number of connection pools and of the table entries that refer to them."""
     pools = rig.traffic.local.pools
-    return sum(map(len, pools._by_host.values())), len(pools._links)
+    return sum(map(len, pools._by_host.values())), len(pools._by_entry)
 
 
 async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
@@ -210,19 +210,19 @@ async def test_a_network_of_ipv6_is_one_holder(rig: Rig) -> None:
     assert [listening.admit(one) for one in ours] == [True, True, False]
     assert listening.admit(client("2001:db8:0:2::1"))
     assert listening.admit(client("192.0.2.1"))
-    listening.dismiss(ours[0])
+    listening.remove(ours[0])
     assert listening.admit(ours[2])
-    listening.cut = lambda: None  # type: ignore[method-assign]  # these clients have no transport
+    listening.abort_all = lambda: None  # type: ignore[method-assign]  # these clients have no transport
 
 
 async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
     """11.2: apps that are being applied are not reported as unknown, and a burst is one swap."""
     apps = [register(app_id=f"app-{n}", hostnames=[f"{n}.example"]) for n in range(5000)]
     apps.append(register(app_id="shop", state="suspended"))
-    draft = Draft(Desired())
+    draft = Draft(ConfigState())
     for revision, app in enumerate(apps, 1):
-        draft.take(KeyValueEntry(key_of(app), encode(app), revision, 0.0))
-    desired, difference = draft.done(len(apps), "b")
+        draft.apply_entry(KeyValueEntry(key_of(app), encode(app), revision, 0.0))
+    desired, difference = draft.build(len(apps), "b")
     assert await rig.ask() == 503  # no_upstream
     rig.traffic.declare((), False)
     register_apps(rig.traffic, desired, difference)
@@ -236,7 +236,7 @@ async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
     assert rig.traffic.local.routes.snapshot.lookup(
         b"shop.apps.test"
     ) is rig.traffic.local.routes.snapshot.app("shop")
-    register_apps(rig.traffic, Desired(), difference)
+    register_apps(rig.traffic, ConfigState(), difference)
     await until(lambda: len(rig.traffic.local.routes.snapshot.apps) == 0)
 
 
@@ -259,11 +259,11 @@ async def test_requests_go_on_while_long_rules_are_read(rig: Rig) -> None:
     """15.15: compiling an app's rules can take up to a second and blocks no request."""
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n}"}]} for n in range(700)]
     rules = RulesHead("shop", json.dumps({"routes": routes}).encode())
-    draft = Draft(Desired())
+    draft = Draft(ConfigState())
     records: list[Record] = [register(app_id="shop"), rules]
     for revision, record in enumerate(records, 1):
-        draft.take(KeyValueEntry(key_of(record), encode(record), revision, 0.0))
-    desired, difference = draft.done(2, "b")
+        draft.apply_entry(KeyValueEntry(key_of(record), encode(record), revision, 0.0))
+    desired, difference = draft.build(2, "b")
     register_apps(rig.traffic, desired, difference)
     assert not rig.traffic.settled
     await until(lambda: rig.traffic.settled)
@@ -276,7 +276,7 @@ async def test_a_new_worker_follows_changes_while_its_table_fills(rig: Rig) -> N
     worker._plane = rig.traffic.local
     worker._channel = cast("Channel", SimpleNamespace(send=sent.append))
     rig.traffic.apply([update("h", rig.address(0), apps=tuple(map(str, range(200))))], ())
-    barrier = Ack(IN_FORCE.name, 1)
+    barrier = Ack(APPLIED_BARRIER.name, 1)
     await worker._handle(Signal.ACCEPT)
     await worker._handle(barrier)
     await worker._handle(DrainStep.RETIRE)

@@ -12,7 +12,7 @@ from typing import cast
 import pytest
 import uvloop
 
-from smartgw.transport.downstream.acceptor import BATCH, Acceptor, nearly_full
+from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
 from tests.support.servers import PATIENCE
 
 
@@ -57,7 +57,7 @@ async def test_whoever_steps_aside_comes_back(bound: socket.socket) -> None:
     doors = Acceptor(asyncio.get_running_loop())
     await doors.add([bound], Greeting)
     assert await greeted(bound)
-    doors.step_aside()
+    doors.pause_briefly()
     assert doors.open
     assert await greeted(bound)
     doors.close()
@@ -68,7 +68,7 @@ async def test_without_a_descriptor_it_comes_back_later(bound: socket.socket) ->
     """3.11: a worker without a free file descriptor retries until it has one."""
     doors = Acceptor(asyncio.get_running_loop())
     await doors.add([bound], Greeting)
-    doors.step_aside()
+    doors.pause_briefly()
     with no_descriptors():
         await asyncio.sleep(0.2)
     assert await greeted(bound)
@@ -79,9 +79,9 @@ async def test_closed_while_aside_it_stays_closed(bound: socket.socket) -> None:
     """11.1: a stopped generation accepts no connections, even if it was about to resume."""
     doors = Acceptor(asyncio.get_running_loop())
     await doors.add([bound], Greeting)
-    doors.step_aside()
+    doors.pause_briefly()
     doors.close()
-    doors.step_aside()
+    doors.pause_briefly()
     await asyncio.sleep(0.2)
     assert not await greeted(bound, 0.2)
 
@@ -100,7 +100,7 @@ def test_a_queue_is_accepted_in_batches() -> None:
         await acceptor.add([sock], make)
         for _ in range(count):
             socket.create_connection(sock.getsockname()).close()
-        acceptor.keep_up()
+        acceptor.batch_if_queued()
         iterations = 0
         while len(accepted) < count:
             iterations += 1
@@ -110,7 +110,7 @@ def test_a_queue_is_accepted_in_batches() -> None:
         return iterations
 
     with socket.create_server(("127.0.0.1", 0)) as sock:
-        assert uvloop.run(iterations_for(10 * BATCH, sock)) <= 20
+        assert uvloop.run(iterations_for(10 * ACCEPT_BATCH_SIZE, sock)) <= 20
 
 
 @pytest.mark.parametrize(("held", "most", "full"), [(34, 40, False), (35, 40, True), (1, 1, True)])

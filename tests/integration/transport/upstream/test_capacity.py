@@ -15,9 +15,9 @@ from smartgw.base.settings.core import Settings
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import HostEntry
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import UpstreamConnection
-from smartgw.transport.upstream.peer_pool import PeerLinks
+from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import ExchangePool, Pools
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.writer import FlushQueue
@@ -62,7 +62,7 @@ class Handler:
         self.counters = SimpleNamespace(**dict.fromkeys(names, 0), peer_connections_opened=0)
         self.counters.capacity_delayed = dict.fromkeys(CapacityLimit, 0)
 
-    def carry(self, exchange: Waiting, connection: UpstreamConnection) -> None:
+    def stream_ready(self, exchange: Waiting, connection: UpstreamConnection) -> None:
         exchange.connection.set_result(connection)
 
     def attempt_failed(self, exchange: Waiting, reason: object, **_: object) -> None:
@@ -76,12 +76,12 @@ class Room:
         loop = asyncio.get_running_loop()
         settings = Settings.model_validate(SETTINGS)
         self.port = port
-        self.pools = Pools(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda _: None)
+        self.pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda _: None)
         handler: Any = Handler(self.pools)
         self.pools.handler = handler
         dialer: Any = self.pools.dialer
         dialer.dial_gateway = self._dial_gateway
-        self.links = PeerLinks(self.pools)
+        self.links = PeerPools(self.pools)
 
     async def _dial_gateway(self, gateway: Gateway, *_: object) -> UpstreamConnection:
         address, key = f"http://{gateway.host}:{gateway.port}", identity_of("gateway").public_key
@@ -89,15 +89,15 @@ class Room:
 
     def host(self, name: str, port: int | None = None) -> ExchangePool:
         address = f"http://127.0.0.1:{port or self.port}"
-        return self.pools.link(HostEntry(name, address, identity_of(name).public_key, 1))
+        return self.pools.pool_for(HostEntry(name, address, identity_of(name).public_key, 1))
 
     def peer(self, name: str) -> ExchangePool:
         own, gateway = entry("c1", "http://127.0.0.1:1"), f"http://127.0.0.1:{self.port}"
         clusters = parse(list_text(own, entry(name, gateway)))
         peers = {name: (cluster_key(name).public_key,)}
         ring = Keyring("c1", (cluster_key("c1"),), peers)
-        self.links.follow(ClusterView(Mode.FRESH, "c1", clusters, peers), ring)
-        link = self.links.link(name)
+        self.links.update(ClusterView(Mode.FRESH, "c1", clusters, peers), ring)
+        link = self.links.get(name)
         assert link is not None
         return link
 
@@ -105,7 +105,7 @@ class Room:
         """Add a request to a pool."""
         exchange: Any = Waiting()
         link.outstanding += 1
-        connection = link.take(exchange)
+        connection = link.acquire(exchange)
         if connection is not None:
             exchange.connection.set_result(connection)
         return exchange  # type: ignore[no-any-return]
@@ -127,7 +127,7 @@ async def room(most: int) -> AsyncIterator[Room]:
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     made = Room(server.sockets[0].getsockname()[1])
-    made.pools.allow(most)
+    made.pools.set_max_connections(most)
     try:
         yield made
     finally:
@@ -150,11 +150,11 @@ def _ended(one: Room, connection: UpstreamConnection) -> None:
 def _tunnel_over(one: Room, connection: UpstreamConnection) -> None:
     transport, _ = connection.take_over(asyncio.Protocol())
     transport.abort()
-    connection.dismissed()
+    connection.transport_closed()
 
 
 def _more_allowed(one: Room, connection: UpstreamConnection) -> None:
-    one.pools.allow(3)
+    one.pools.set_max_connections(3)
 
 
 @pytest.mark.parametrize("free", [_idle, _ended, _tunnel_over, _more_allowed])
@@ -199,11 +199,11 @@ async def test_places_go_to_one_after_the_other() -> None:
         first, second, third = made.ask(one), made.ask(one), made.ask(two)
         left.done(gone)
         for number, waits in enumerate((first, third, second), 4):
-            made.pools.allow(number)
+            made.pools.set_max_connections(number)
             await asyncio.wait_for(waits.connection, PATIENCE)
             assert made.pools.handler.counters.upstream_connections == number
         assert not gone.connection.done()
-        assert not made.pools.wanting
+        assert not made.pools.blocked_pools
 
 
 async def test_a_reload_reaches_hosts_that_are_known() -> None:
@@ -224,6 +224,6 @@ async def test_hosts_that_are_gone_are_forgotten() -> None:
     """1.9: the bookkeeping for idle connections is removed along with their host."""
     async with room(3) as made:
         _idle(made, await made.hold(made.host("a")))
-        assert made.pools.resting
-        made.pools.follow("a", None, cut=False)
-        assert not made.pools.resting
+        assert made.pools.with_idle
+        made.pools.update_host("a", None, abort=False)
+        assert not made.pools.with_idle

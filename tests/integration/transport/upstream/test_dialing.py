@@ -13,15 +13,15 @@ import pytest
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.transport import headers
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.http1_client import UpstreamConnection
-from smartgw.transport.upstream.peer_pool import FIRST_DIALS, DialWindow, PeerLinks
+from smartgw.transport.upstream.peer_pool import INITIAL_DIAL_WINDOW, DialWindow, PeerPools
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import Gateway, parse
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.tasks import end
+from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.raw_peer import cluster_key, entry, list_text
 from tests.support.servers import PATIENCE
 from tests.support.tcp_servers import listening
@@ -76,15 +76,15 @@ class Pools:
         await asyncio.Event().wait()
 
 
-def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerLinks, Any]:
+def linked(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerPools, Any]:
     """Return the peer connections of c1 and its pool for c2, whose gateways use these ports."""
-    links = PeerLinks(pools)
+    links = PeerPools(pools)
     gateways = [f"{scheme}://127.0.0.1:{port}" for port in ports]
     clusters = parse(list_text(entry("c1", "http://127.0.0.1:7000"), entry("c2", *gateways)))
     peers = {"c2": (cluster_key("c2").public_key,)}
     ring = Keyring("c1", (cluster_key("c1"),), peers)
-    links.follow(ClusterView(Mode.FRESH, "c1", clusters, peers), ring)
-    return links, links.link("c2")
+    links.update(ClusterView(Mode.FRESH, "c1", clusters, peers), ring)
+    return links, links.get("c2")
 
 
 async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
@@ -99,7 +99,7 @@ async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
         exchanges = [Waiting() for _ in range(3)]
         assert link.take(exchanges[0]) is link.take(exchanges[1]) is None
         async with asyncio.timeout(PATIENCE):
-            await pools.refused.wait()
+            await pools.record_rejection.wait()
             pools.hang = True
             await pools.hanging.wait()
             assert pools.asked[SOUND] == 2
@@ -109,7 +109,7 @@ async def test_nobody_waits_for_a_look_at_a_gateway_that_is_away(
         assert not pools.failed
     finally:
         links.close()
-        await end(*pools.tasks)
+        await cancel_and_wait(*pools.tasks)
 
 
 async def test_a_burst_waits_for_the_gateway_that_works() -> None:
@@ -117,27 +117,27 @@ async def test_a_burst_waits_for_the_gateway_that_works() -> None:
     pools: Any = Pools()
     links, link = linked(pools, AWAY, SOUND, scheme="https")
     try:
-        for _ in range(3 * FIRST_DIALS):
+        for _ in range(3 * INITIAL_DIAL_WINDOW):
             link.take(Waiting())
         async with asyncio.timeout(PATIENCE):
-            await pools.refused.wait()
+            await pools.record_rejection.wait()
         await asyncio.sleep(0)
-        assert pools.asked == {AWAY: FIRST_DIALS, SOUND: FIRST_DIALS}
+        assert pools.asked == {AWAY: INITIAL_DIAL_WINDOW, SOUND: INITIAL_DIAL_WINDOW}
         assert not pools.failed
     finally:
         links.close()
-        await end(*pools.tasks)
+        await cancel_and_wait(*pools.tasks)
 
 
 async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
     """4.5, 5.1: requests whose handshake has not started also fail over at that timeout."""
     pools: Any = Pools()
     _, link = linked(pools, SILENT, scheme="https")
-    for _ in range(3 * FIRST_DIALS):
+    for _ in range(3 * INITIAL_DIAL_WINDOW):
         link.take(Waiting())
     await pools.tasks[0]
-    assert len(pools.failed) == 3 * FIRST_DIALS
-    await end(*pools.tasks)
+    assert len(pools.failed) == 3 * INITIAL_DIAL_WINDOW
+    await cancel_and_wait(*pools.tasks)
 
 
 @pytest.mark.parametrize(
@@ -150,13 +150,13 @@ async def test_a_burst_fails_over_together_when_no_gateway_is_left(
     pools: Any = Pools()
     _, link = linked(pools, *ports, scheme="https")
     for gate in link.endpoints[:-1]:
-        link.doubt(gate, "it has failed before")
-    for _ in range(10 * FIRST_DIALS):
+        link.mark_suspect(gate, "it has failed before")
+    for _ in range(10 * INITIAL_DIAL_WINDOW):
         link.take(Waiting())
     for task in pools.tasks:
         await task
-    assert len(pools.failed) == 10 * FIRST_DIALS
-    assert pools.asked.total() <= rounds * FIRST_DIALS
+    assert len(pools.failed) == 10 * INITIAL_DIAL_WINDOW
+    assert pools.asked.total() <= rounds * INITIAL_DIAL_WINDOW
 
 
 async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None:
@@ -173,7 +173,7 @@ async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() ->
     """4.5: freed connections have served the burst, so its remaining handshakes are surplus."""
     pools: Any = Pools()
     _, link = linked(pools, DROPPING, scheme="https")
-    burst = [Waiting() for _ in range(FIRST_DIALS)]
+    burst = [Waiting() for _ in range(INITIAL_DIAL_WINDOW)]
     for exchange in burst:
         link.take(exchange)
     await asyncio.sleep(0)
@@ -181,7 +181,7 @@ async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() ->
     for exchange in burst:
         link.withdraw(exchange)
     await asyncio.gather(*pools.tasks)
-    assert not link.doubts_all()
+    assert not link.all_suspect()
 
 
 def test_lost_handshakes_halve_the_window_once_a_round() -> None:
@@ -207,12 +207,12 @@ class Handler:
         )
         self.told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-    def carry(self, exchange: Any, connection: UpstreamConnection) -> None:
+    def stream_ready(self, exchange: Any, connection: UpstreamConnection) -> None:
         self.connection = connection
         connection.send_request(exchange, exchange.request, None)
 
-    def run(self, exchange: Any, work: Callable[..., None], *arguments: object) -> None:
-        work(exchange, *arguments)
+    def run(self, exchange: Any, callback: Callable[..., None], *arguments: object) -> None:
+        callback(exchange, *arguments)
 
     def reply(self, *_: object) -> None:
         pass
@@ -228,7 +228,7 @@ class Connecting(Pools):
     def __init__(self) -> None:
         super().__init__()
         self.handler: Any = Handler(self)
-        self.deadlines = Deadlines(asyncio.get_running_loop(), 1.0)
+        self.deadlines = DeadlineChecker(asyncio.get_running_loop(), 1.0)
 
     async def dial_gateway(self, gateway: Gateway, *_: object) -> Any:
         loop = asyncio.get_running_loop()
@@ -241,10 +241,10 @@ class Connecting(Pools):
                 self.deadlines,
                 Bounds(),
                 headers.peer_response_names(),
-                opening=None,
+                handshake=None,
                 on_proof=lambda *_: None,
                 on_lost=self.freed,
-                marking=marking,
+                signer=marking,
             )
 
         return (await loop.create_connection(made, gateway.host, gateway.port))[1]
@@ -284,6 +284,6 @@ async def test_an_answer_that_breaks_off_is_its_apps_fault(said: bytes, failing:
             async with asyncio.timeout(PATIENCE):
                 link.take(Waiting())
                 await pools.handler.told
-            assert bool(link._gates[0].failing) is failing
+            assert bool(link._gateways[0].failing) is failing
         finally:
             links.close()

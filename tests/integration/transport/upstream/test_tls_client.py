@@ -17,7 +17,7 @@ import pytest
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.routing.rules.document import UpstreamUrl
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed, Dialer
 from smartgw.transport.upstream.tls_client import TlsClient
 from smartgw_hosts.http.heads import Bounds
@@ -125,7 +125,7 @@ async def refusal(serve: Serve, pinned: bytes | None) -> str:
             "upstream": {"connect_timeout": 20.0},
         }
     )
-    dialer = Dialer(settings, loop, Deadlines(loop, 1.0), Bounds(), lambda: None)
+    dialer = Dialer(settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda: None)
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
     dialer.handler = handler
     async with await listening(serve, None) as server:

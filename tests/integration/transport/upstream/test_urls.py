@@ -11,7 +11,7 @@ import pytest
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.routing.rules.document import UpstreamUrl
-from smartgw.transport.timeouts import Deadlines
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.pool import Pools
 from smartgw.transport.upstream.url_health import UrlHealth
@@ -27,9 +27,9 @@ def test_five_failures_in_a_row_take_it_out_for_a_while() -> None:
     assert [health.failed(1.0, 10.0) for _ in range(4)] == [False] * 4
     health.answered()
     assert [health.failed(2.0, 10.0) for _ in range(5)] == [False] * 4 + [True]
-    assert [health.is_out(now) for now in (2.0, 11.9, 12.0)] == [True, True, False]
+    assert [health.is_ejected(now) for now in (2.0, 11.9, 12.0)] == [True, True, False]
     assert not health.failed(12.0, 10.0)
-    assert not health.is_out(12.0)
+    assert not health.is_ejected(12.0)
 
 
 def test_checks_count_in_a_row() -> None:
@@ -39,7 +39,7 @@ def test_checks_count_in_a_row() -> None:
     states = []
     for good in results:
         health.checked(good)
-        states.append(health.is_out(0.0))
+        states.append(health.is_ejected(0.0))
     assert states == [False, False, False, False, True, True, True, True, False]
 
 
@@ -57,7 +57,7 @@ async def test_only_judged_addresses_of_a_name_are_dialed() -> None:
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = UpstreamUrl(False, "far.test", server.sockets[0].getsockname()[1])
-    pools = Pools(Settings.model_validate(SETTINGS), loop, Deadlines(loop, 1.0), Bounds(), print)
+    pools = Pools(Settings.model_validate(SETTINGS), loop, DeadlineChecker(loop, 1.0), Bounds(), print)
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
     pools.handler = handler
     answers = [("169.254.169.254", "127.0.0.1"), ("169.254.169.254",)]

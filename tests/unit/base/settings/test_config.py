@@ -17,7 +17,7 @@ from smartgw.base.settings.core import DiscoveryConfig
 from smartgw.base.settings.load import ConfigError, ConfigProblem
 from smartgw.commands.config import load_config, settings_model
 
-GOOD: dict[str, Any] = {
+VALID_SETTINGS: dict[str, Any] = {
     "cluster": "eu-1",
     "base_domains": ["smart-app.example"],
     "host_networks": ["10.0.0.0/8", "fd00::/8"],
@@ -47,7 +47,7 @@ def toml_value(value: object) -> str:
     return json.dumps(value)
 
 
-def refused(path: Path | None, env: Mapping[str, str] | None = None) -> tuple[ConfigProblem, ...]:
+def load_problems(path: Path | None, env: Mapping[str, str] | None = None) -> tuple[ConfigProblem, ...]:
     """Load an invalid configuration and return the reported problems."""
     with pytest.raises(ConfigError) as caught:
         load_config(path, env or {})
@@ -55,10 +55,10 @@ def refused(path: Path | None, env: Mapping[str, str] | None = None) -> tuple[Co
     return caught.value.problems
 
 
-def test_a_short_file_is_enough(tmp_path: Path) -> None:
+def test_omitted_settings_use_their_defaults(tmp_path: Path) -> None:
     """11.5: omitted settings use their defaults."""
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD))
+    file.write_text(toml(VALID_SETTINGS))
     others = {"SMARTGW_ENDPOINT": "h:1", "SMARTGW_HOST_TO": "http://127.0.0.1:3000"}
     found = load_config(file, {"HOME": "/", "SMARTGWX": "1", **others})
     assert found.cluster == "eu-1"
@@ -72,7 +72,7 @@ def test_a_short_file_is_enough(tmp_path: Path) -> None:
 def test_environment_overrides_the_file(tmp_path: Path) -> None:
     """11.5: SMARTGW_SECTION__KEY takes precedence; lists are JSON or comma-separated."""
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD))
+    file.write_text(toml(VALID_SETTINGS))
     found = load_config(
         None,
         {
@@ -93,29 +93,29 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
 def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
     """11.5: this includes optional and enumerated numbers, which the Helm chart relies on."""
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD))
+    file.write_text(toml(VALID_SETTINGS))
     found = load_config(file, {"SMARTGW_LIMITS__MEMORY_MIB": "900", "SMARTGW_STATE__REPLICAS": "3"})
     assert (found.limits.memory_mib, found.state.replicas) == (900, 3)
 
 
 def test_settings_are_frozen(tmp_path: Path) -> None:
     """11.5: settings are immutable after validation."""
-    found = settings_model().model_validate(GOOD)
+    found = settings_model().model_validate(VALID_SETTINGS)
     with pytest.raises(ValidationError):
         found.cluster = "other"
     with pytest.raises(ValidationError):
         found.timeouts.request_headers = 1.0
 
 
-def test_relative_paths_start_at_the_file(tmp_path: Path) -> None:
+def test_paths_are_relative_to_the_config_file(tmp_path: Path) -> None:
     """11.5: paths are relative to the config file."""
     (tmp_path / "hosts.toml").write_text("")
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD | {"enrollment": {"file": "hosts.toml"}}))
+    file.write_text(toml(VALID_SETTINGS | {"enrollment": {"file": "hosts.toml"}}))
     assert load_config(file, {}).enrollment.file == tmp_path / "hosts.toml"
 
 
-BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
+INVALID_CASES: list[tuple[str, dict[str, Any], str, str, str]] = [
     ("unknown key", {"base_domain": "a.example"}, "base_domain", "is not a known setting",
      "base_domains?"),
     ("unknown in table", {"timeouts": {"lingre": 5}}, "timeouts.lingre", "is not a known setting",
@@ -215,33 +215,33 @@ BROKEN: list[tuple[str, dict[str, Any], str, str, str]] = [
 
 
 @pytest.mark.parametrize(
-    ("change", "key", "fault", "remedy"), [b[1:] for b in BROKEN], ids=[b[0] for b in BROKEN]
+    ("change", "key", "message", "fix"), [b[1:] for b in INVALID_CASES], ids=[b[0] for b in INVALID_CASES]
 )
-def test_each_fault_is_named(
-    tmp_path: Path, change: dict[str, Any], key: str, fault: str, remedy: str
+def test_each_error_is_reported(
+    tmp_path: Path, change: dict[str, Any], key: str, message: str, fix: str
 ) -> None:
     """11.5: the error names the file, the key, the problem and the fix."""
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD | change))
-    problems = refused(file)
+    file.write_text(toml(VALID_SETTINGS | change))
+    problems = load_problems(file)
     first = problems[0]
     assert (first.source, first.key) == (str(file), key)
-    assert fault in first.fault
-    assert remedy in first.remedy
+    assert message in first.fault
+    assert fix in first.remedy
     assert {p.key for p in problems} == {key}
 
 
 @pytest.mark.parametrize("key", ["cluster", "base_domains", "host_networks"])
-def test_what_must_be_written(tmp_path: Path, key: str) -> None:
+def test_required_settings(tmp_path: Path, key: str) -> None:
     """11.5: a missing key is reported with an example value."""
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml({k: v for k, v in GOOD.items() if k != key}))
-    [problem] = refused(file)
+    file.write_text(toml({k: v for k, v in VALID_SETTINGS.items() if k != key}))
+    [problem] = load_problems(file)
     assert (problem.key, problem.fault) == (key, "is missing")
     assert problem.remedy.startswith(f"write {key} = ")
 
 
-def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
+def test_all_errors_are_reported_with_line_numbers(tmp_path: Path) -> None:
     """11.5: errors are reported together, in file order."""
     file = tmp_path / "smartgw.toml"
     file.write_text(
@@ -249,7 +249,7 @@ def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
         '[enrollment]\nmode = "first-use"\n[timeouts]\n# soon\nrequest_headers = 0\nlinger=-1\n'
         "[limits]\nheaders = 1\nfeilds = 2\n"
     )
-    problems = refused(file)
+    problems = load_problems(file)
     assert [(p.line, p.key) for p in problems] == [
         (1, "cluster"),
         (9, "timeouts.request_headers"),
@@ -262,7 +262,7 @@ def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "line", "fault", "remedy"),
+    ("content", "line", "message", "fix"),
     [
         (b"cluster = eu\n", 1, "is not TOML", "in quotes"),
         (b'cluster = "a"\ncluster = "b"\n', 2, "is not TOML", "each key once"),
@@ -273,37 +273,37 @@ def test_every_fault_at_once_with_its_line(tmp_path: Path) -> None:
         (b"#" * (1 << 20) + b"#", None, "larger than 1 MiB", "the configuration file"),
     ],
 )
-def test_a_file_that_is_none(
-    tmp_path: Path, content: bytes, line: int | None, fault: str, remedy: str
+def test_invalid_toml(
+    tmp_path: Path, content: bytes, line: int | None, message: str, fix: str
 ) -> None:
     """11.5: a parse error reports its location and cause."""
     file = tmp_path / "smartgw.toml"
     file.write_bytes(content)
-    [problem] = refused(file)
+    [problem] = load_problems(file)
     assert (problem.source, problem.line) == (str(file), line)
-    assert fault in problem.fault
-    assert remedy in problem.remedy.replace('"', "")
+    assert message in problem.fault
+    assert fix in problem.remedy.replace('"', "")
 
 
-def test_no_file_there(tmp_path: Path) -> None:
+def test_missing_file(tmp_path: Path) -> None:
     """11.5: missing files, directories and invalid names produce different errors."""
-    [missing] = refused(tmp_path / "none.toml")
+    [missing] = load_problems(tmp_path / "none.toml")
     assert (missing.source, missing.fault) == (str(tmp_path / "none.toml"), "does not exist")
     assert "--config" in missing.remedy
-    [folder] = refused(tmp_path)
+    [folder] = load_problems(tmp_path)
     assert (folder.fault, folder.remedy) == (
         "is a directory",
         f"name a file: {tmp_path / 'smartgw.toml'}",
     )
-    [name] = refused(Path("a\0b"))
+    [name] = load_problems(Path("a\0b"))
     assert "cannot be read" in name.fault
 
 
-def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
+def test_environment_errors_name_the_variable(tmp_path: Path) -> None:
     """11.5: environment errors name the variable."""
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD | {"timeouts": {"request_headers": 5}}))
-    problems = refused(
+    file.write_text(toml(VALID_SETTINGS | {"timeouts": {"request_headers": 5}}))
+    problems = load_problems(
         file,
         {
             "SMARTGW_TIMEOUTS__REQUEST_HEADERS": "fast",
@@ -324,15 +324,15 @@ def test_faults_of_variables_name_the_variable(tmp_path: Path) -> None:
         ("SMARTGW_HOST_NETWORKS", "host_networks"),
         ("SMARTGW_BASE_DOMAINS", "base_domains"),
     }
-    remedies = {p.source: p.remedy for p in problems}
-    assert remedies["SMARTGW_NATS__SERVRS"] == (
+    fixes = {p.source: p.remedy for p in problems}
+    assert fixes["SMARTGW_NATS__SERVRS"] == (
         "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
     )
 
 
-def test_nothing_at_all_says_what_is_needed() -> None:
+def test_empty_configuration_lists_the_required_keys() -> None:
     """11.5: empty configuration lists the required keys."""
-    first, *others = refused(None)
+    first, *others = load_problems(None)
     assert "no --config FILE given, and SMARTGW_CONFIG is not set" in str(first)
     assert [p.key for p in others] == [
         "cluster",
@@ -350,15 +350,15 @@ def test_seed_file_must_be_private(tmp_path: Path) -> None:
     seed.write_text(f"{SEED}\n")
     seed.chmod(0o640)
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD | {"nats": {"nkey_seed_file": "bus seed"}}))
-    [problem] = refused(file)
+    file.write_text(toml(VALID_SETTINGS | {"nats": {"nkey_seed_file": "bus seed"}}))
+    [problem] = load_problems(file)
     assert problem.key == "nats.nkey_seed_file"
     assert "accessible to other users" in problem.fault
     assert problem.remedy == f"run: chmod 600 '{seed}'"
     seed.chmod(0o600)
     assert load_config(file, {}).nats.nkey_seed_file == seed
     seed.write_text(SEED[:-1])
-    [problem] = refused(file)
+    [problem] = load_problems(file)
     assert problem.fault.endswith("does not contain a NATS user seed")
     assert SEED[:-1] not in str(problem)
     assert "nk -gen user" in problem.remedy
@@ -385,12 +385,12 @@ def test_secrets_are_never_shown(tmp_path: Path, bus: dict[str, Any], through: s
     file = tmp_path / "smartgw.toml"
     env: dict[str, str] = {}
     if through == "file":
-        file.write_text(toml(GOOD | {"nats": bus}))
+        file.write_text(toml(VALID_SETTINGS | {"nats": bus}))
     else:
-        file.write_text(toml(GOOD))
+        file.write_text(toml(VALID_SETTINGS))
         [(key, value)] = bus.items()
         env[f"SMARTGW_BUS__{key.upper()}"] = value if isinstance(value, str) else json.dumps(value)
-    problems = refused(file, env)
+    problems = load_problems(file, env)
     assert SECRET not in "".join(map(repr, problems))
 
 
@@ -426,7 +426,7 @@ def test_load_raises_nothing_but_config_errors(
         elif isinstance(values.setdefault(name, {}), dict):
             values[name][sub] = value
     file = tmp_path_factory.getbasetemp() / "random.toml"
-    file.write_text(toml(GOOD | values))
+    file.write_text(toml(VALID_SETTINGS | values))
     env = {"SMARTGW_" + "__".join(filter(None, key)).upper(): v for key, v in variables.items()}
     problems: tuple[ConfigProblem, ...] = ()
     try:
@@ -444,14 +444,14 @@ def test_load_survives_any_bytes(tmp_path_factory: pytest.TempPathFactory, conte
     """11.5: arbitrary file content produces a configuration error."""
     file = tmp_path_factory.getbasetemp() / "random.toml"
     file.write_bytes(content)
-    refused(file)
+    load_problems(file)
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root reads every file")
 def test_an_unreadable_file(tmp_path: Path) -> None:
     """11.5: an unreadable file is reported as such."""
     file = tmp_path / "smartgw.toml"
-    file.write_text(toml(GOOD))
+    file.write_text(toml(VALID_SETTINGS))
     file.chmod(0)
-    [problem] = refused(file)
+    [problem] = load_problems(file)
     assert "Permission denied" in problem.fault

@@ -11,14 +11,14 @@ from tests.support.tls import write_certificate
 BASE = 'cluster = "c"\nbase_domains = ["a.test"]\nhost_networks = ["10.0.0.0/8"]\n'
 
 
-def faults(folder: Path, text: str) -> str:
+def load_errors(folder: Path, text: str) -> str:
     """Load the text as a configuration and return its errors, or "" if it is valid."""
     path = folder / "smartgw.toml"
     path.write_text(BASE + "[state]\nbucket = 'b'\n" + text)
     try:
         load_config(path, {})
     except ConfigError as error:
-        return "\n".join(f"{one.key}: {one.fault}; {one.remedy}" for one in error.problems)
+        return "\n".join(f"{problem.key}: {problem.fault}; {problem.remedy}" for problem in error.problems)
     return ""
 
 
@@ -26,20 +26,20 @@ def test_a_certificate_and_its_key(tmp_path: Path) -> None:
     """9.4: a certificate needs two files, and the key file must be private."""
     files = write_certificate(tmp_path)
     text = "[listen]\nhttps = ['0.0.0.0:443']\n[[certs.files]]\ncertificate = {!r}\nkey = {!r}\n"
-    assert faults(tmp_path, text.format(*files.values())) == ""
+    assert load_errors(tmp_path, text.format(*files.values())) == ""
     Path(files["key"]).chmod(0o644)
-    assert "is accessible to other users; run: chmod 640" in faults(
+    assert "is accessible to other users; run: chmod 640" in load_errors(
         tmp_path, text.format(*files.values())
     )
     Path(files["key"]).chmod(0o600)
     other = write_certificate(tmp_path, "other")
-    wrong = faults(tmp_path, text.format(files["certificate"], other["key"]))
+    wrong = load_errors(tmp_path, text.format(files["certificate"], other["key"]))
     assert "certs.files.certificate: " in wrong
     assert "the private key does not match the certificate; provide the private key" in wrong
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("[listen]\nhttps = ['0.0.0.0:443']", "certs.files: is missing, and without"),
         ("[listen]\nhttps = ['0.0.0.0:8080']", "is already used by listen.http; use another port"),
@@ -51,6 +51,6 @@ def test_a_certificate_and_its_key(tmp_path: Path) -> None:
         ("[certs]\nredirect_port = 70000", "certs.redirect_port"),
     ],
 )
-def test_what_cannot_be(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_settings_are_rejected_at_startup(tmp_path: Path, text: str, message: str) -> None:
     """11.5: invalid settings are rejected at startup."""
-    assert said in faults(tmp_path, text)
+    assert message in load_errors(tmp_path, text)

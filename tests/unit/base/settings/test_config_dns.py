@@ -19,7 +19,7 @@ enrollment = { mode = "first-use" }
 
 
 @pytest.mark.parametrize(
-    ("values", "fault"),
+    ("values", "message"),
     [
         ({"listen": ["ns1.example:53"]}, "is not an IP address with a port"),
         ({"listen": ["192.0.2.1"]}, "is not host:port"),
@@ -32,18 +32,18 @@ enrollment = { mode = "first-use" }
     ],
     ids=str,
 )
-def test_wrong_settings_are_refused(values: dict[str, Any], fault: str) -> None:
+def test_wrong_settings_are_refused(values: dict[str, Any], message: str) -> None:
     """11.5: invalid settings are rejected with an explanation."""
-    with pytest.raises(ValidationError, match=fault):
+    with pytest.raises(ValidationError, match=message):
         DnsConfig.model_validate(values)
 
 
-def test_nobody_is_asked_and_nothing_served_by_default() -> None:
+def test_dns_is_disabled_by_default() -> None:
     """8.2: recursion is off by default."""
     assert (DnsConfig().listen, DnsConfig().resolvers) == ((), ())
 
 
-def test_zones_are_served_where_they_are_kept(tmp_path: Path) -> None:
+def test_serving_dns_requires_zone_storage(tmp_path: Path) -> None:
     """11.5: serving DNS requires zone storage."""
     path = tmp_path / "smartgw.toml"
     served = '[dns]\nlisten = ["127.0.0.1:53"]\n'

@@ -23,22 +23,22 @@ JWKS = {
 }
 
 
-def written(folder: Path, text: str) -> Path:
+def write_config(folder: Path, text: str) -> Path:
     (folder / "keys.json").write_text(json.dumps(JWKS))
     path = folder / "smartgw.toml"
     path.write_text(HEAD + text)
     return path
 
 
-def faults(folder: Path, text: str) -> list[str]:
+def load_errors(folder: Path, text: str) -> list[str]:
     """Return the configuration errors without the filename prefix."""
-    path = written(folder, text)
+    path = write_config(folder, text)
     with pytest.raises(ConfigError) as caught:
         load_config(path, {})
     return [str(problem).removeprefix(f"{path}:") for problem in caught.value.problems]
 
 
-def test_issuers_are_read_and_their_files_are_found_beside_the_configuration(
+def test_issuers_load_with_relative_jwks_paths(
     tmp_path: Path,
 ) -> None:
     """10.2: an issuer has a JWKS file or URL, grants and an audience."""
@@ -52,22 +52,22 @@ issuer = "https://id.example"
 audience = "apps"
 jwks_url = "https://id.example/jwks"
 """
-    first, second = load_config(written(tmp_path, text), {}).auth.issuer
+    first, second = load_config(write_config(tmp_path, text), {}).auth.issuer
     assert (first.jwks_file, first.audience) == (tmp_path / "keys.json", "smartgw")
     assert first.roles == ("service", "session")
     assert (second.jwks_url, second.audience) == ("https://id.example/jwks", "apps")
     assert second.roles == ("session",)
 
 
-def test_an_issuer_of_the_environment(tmp_path: Path) -> None:
+def test_issuer_from_the_environment(tmp_path: Path) -> None:
     """11.5: an environment variable holds a list of tables as JSON."""
     issuer = {"issuer": "i", "jwks_url": "http://127.0.0.1:9/jwks"}
-    found = load_config(written(tmp_path, ""), {"SMARTGW_AUTH__ISSUER": json.dumps([issuer])})
+    found = load_config(write_config(tmp_path, ""), {"SMARTGW_AUTH__ISSUER": json.dumps([issuer])})
     assert found.auth.issuer[0].jwks_url == "http://127.0.0.1:9/jwks"
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ('jwks_file = "none.json"', "No such file or directory"),
         ('jwks_file = "smartgw.toml"', "is not a JWK set"),
@@ -80,18 +80,18 @@ def test_an_issuer_of_the_environment(tmp_path: Path) -> None:
         ("", "9: auth.issuer.jwks_url: is required unless jwks_file is set"),
     ],
 )
-def test_a_fault_stands_at_the_table_that_has_it(tmp_path: Path, line: str, said: str) -> None:
+def test_error_points_to_the_invalid_table(tmp_path: Path, line: str, message: str) -> None:
     """11.5: the error names the file, line, key, problem and fix."""
     first = '[[auth.issuer]]\nissuer = "a"\njwks_file = "keys.json"\n'
     text = f'{first}[[auth.issuer]]\nissuer = "b"\n{line}'
-    found = "\n".join(faults(tmp_path, text))
-    assert said in found
+    found = "\n".join(load_errors(tmp_path, text))
+    assert message in found
     assert re.search(rf"^{11 if line else 9}: auth\.issuer\.", found, re.MULTILINE)
 
 
-def test_an_issuer_stands_there_once_and_has_its_keys_from_one_place(tmp_path: Path) -> None:
+def test_duplicate_issuers_and_key_sources_are_rejected(tmp_path: Path) -> None:
     """11.5: duplicate issuers and key sources are rejected."""
     table = '[[auth.issuer]]\nissuer = "a"\njwks_file = "keys.json"\n'
-    assert "is listed twice" in faults(tmp_path, table + table)[0]
+    assert "is listed twice" in load_errors(tmp_path, table + table)[0]
     both = table + 'jwks_url = "https://id.example/"\n'
-    assert "cannot be combined with jwks_file" in faults(tmp_path, both)[0]
+    assert "cannot be combined with jwks_file" in load_errors(tmp_path, both)[0]

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from smartgw.base.settings.core import RateLimitsConfig, RedisConfig
 from smartgw.base.settings.load import ConfigError
 from smartgw.commands.config import load_config
-from smartgw.proxy.limits.redis_discovery import StoreAddress, store_places
+from smartgw.proxy.limits.redis_discovery import RedisAddress, redis_target
 
 BASE = """\
 cluster = "eu"
@@ -17,11 +17,11 @@ base_domains = ["smart-app.example"]
 host_networks = ["10.0.0.0/8"]
 enrollment = { mode = "first-use" }
 """
-ONE = "valkey://10.0.0.5:6379"
+SERVER_URL = "valkey://10.0.0.5:6379"
 
 
 @pytest.mark.parametrize(
-    ("values", "fault"),
+    ("values", "message"),
     [
         ({"servers": ["valkey://user:secret@10.0.0.5:6379"]}, "contains a username or password"),
         ({"servers": ["10.0.0.5:6379"]}, "invalid Redis URL"),
@@ -30,25 +30,25 @@ ONE = "valkey://10.0.0.5:6379"
         ({"servers": ["valkey://10.0.0.5:99999"]}, "invalid Redis URL"),
         ({"servers": ["valkey://10.0.0.5:6379/x"]}, "invalid Redis URL"),
         ({"servers": ["unix:relative"]}, "invalid Redis URL"),
-        ({"servers": [ONE, ONE]}, "is listed twice"),
-        ({"servers": [ONE, "valkey://10.0.0.6:6379"]}, "supports only one server"),
+        ({"servers": [SERVER_URL, SERVER_URL]}, "is listed twice"),
+        ({"servers": [SERVER_URL, "valkey://10.0.0.6:6379"]}, "supports only one server"),
         ({"mode": "cluster"}, "without servers"),
-        ({"servers": [ONE], "mode": "sentinel"}, "required in sentinel mode"),
-        ({"servers": [ONE], "sentinel_primary": "counters"}, "is not allowed with"),
+        ({"servers": [SERVER_URL], "mode": "sentinel"}, "required in sentinel mode"),
+        ({"servers": [SERVER_URL], "sentinel_primary": "counters"}, "is not allowed with"),
         (
-            {"servers": [ONE, "valkeys://10.0.0.6:6379"], "mode": "cluster"},
+            {"servers": [SERVER_URL, "valkeys://10.0.0.6:6379"], "mode": "cluster"},
             "mixes TLS and plaintext",
         ),
-        ({"servers": [f"{ONE}/2"], "mode": "cluster"}, "no numbered databases"),
-        ({"servers": [ONE], "username": "a b"}, "1 to 256"),
-        ({"servers": [ONE], "timeout": 2}, "less than or equal"),
-        ({"servers": [ONE], "timeout": 0}, "greater than"),
+        ({"servers": [f"{SERVER_URL}/2"], "mode": "cluster"}, "no numbered databases"),
+        ({"servers": [SERVER_URL], "username": "a b"}, "1 to 256"),
+        ({"servers": [SERVER_URL], "timeout": 2}, "less than or equal"),
+        ({"servers": [SERVER_URL], "timeout": 0}, "greater than"),
     ],
     ids=str,
 )
-def test_wrong_stores_are_refused(values: dict[str, Any], fault: str) -> None:
+def test_invalid_redis_settings_are_rejected(values: dict[str, Any], message: str) -> None:
     """11.5: the error explains the problem without revealing passwords."""
-    with pytest.raises(ValidationError, match=fault) as raised:
+    with pytest.raises(ValidationError, match=message) as raised:
         RedisConfig.model_validate(values)
     assert "secret" not in str(raised.value.errors(include_input=False))
 
@@ -70,7 +70,7 @@ def test_wrong_rates_are_refused(values: dict[str, Any]) -> None:
         RateLimitsConfig.model_validate(values)
 
 
-def test_the_defaults_are_the_contracts() -> None:
+def test_defaults_match_the_contract() -> None:
     """6.1, 6.2, 6.4: 600 per 60 s for apps and gateway hostnames, 100 for unknown names."""
     rates = RateLimitsConfig()
     assert (rates.requests, rates.api_requests, rates.unknown_hostname_requests, rates.window) == (
@@ -83,14 +83,14 @@ def test_the_defaults_are_the_contracts() -> None:
     assert RedisConfig().timeout == 0.05
 
 
-def test_a_password_is_in_a_file_that_is_closed(tmp_path: Path) -> None:
+def test_password_file_must_be_private(tmp_path: Path) -> None:
     """11.5: the password is read from a file, which must be private."""
     secret = tmp_path / "store.password"
     secret.write_text("correct horse\nsecond line\n")
     secret.chmod(0o644)
     path = tmp_path / "smartgw.toml"
     path.write_text(
-        f'{BASE}[redis]\nservers = ["{ONE}/3"]\nusername = "smartgw"\n'
+        f'{BASE}[redis]\nservers = ["{SERVER_URL}/3"]\nusername = "smartgw"\n'
         'password_file = "store.password"\n'
     )
     with pytest.raises(ConfigError) as caught:
@@ -100,40 +100,40 @@ def test_a_password_is_in_a_file_that_is_closed(tmp_path: Path) -> None:
     assert "chmod 600" in problem.remedy
     secret.chmod(0o600)
     settings = load_config(path, {})
-    places = store_places(settings)
-    assert places is not None
-    assert (places.username, places.password, places.database) == ("smartgw", "correct horse", 3)
-    assert places.addresses == (StoreAddress("10.0.0.5", 6379),)
-    assert places.tls is None
-    assert "horse" not in repr(settings) + repr(places)
+    addresses = redis_target(settings)
+    assert addresses is not None
+    assert (addresses.username, addresses.password, addresses.database) == ("smartgw", "correct horse", 3)
+    assert addresses.addresses == (RedisAddress("10.0.0.5", 6379),)
+    assert addresses.tls is None
+    assert "horse" not in repr(settings) + repr(addresses)
 
 
 @pytest.mark.parametrize(
     ("server", "address", "tls"),
     [
-        ("redis://counters:6380", StoreAddress("counters", 6380), False),
-        ("valkeys://[fd00::5]:6379", StoreAddress("fd00::5", 6379), True),
-        ("rediss://10.0.0.5:6379", StoreAddress("10.0.0.5", 6379), True),
-        ("unix:///run/valkey.sock", StoreAddress(path="/run/valkey.sock"), False),
+        ("redis://counters:6380", RedisAddress("counters", 6380), False),
+        ("valkeys://[fd00::5]:6379", RedisAddress("fd00::5", 6379), True),
+        ("rediss://10.0.0.5:6379", RedisAddress("10.0.0.5", 6379), True),
+        ("unix:///run/valkey.sock", RedisAddress(path="/run/valkey.sock"), False),
     ],
 )
-def test_what_a_server_becomes(
-    tmp_path: Path, server: str, address: StoreAddress, tls: bool
+def test_server_url_parsing(
+    tmp_path: Path, server: str, address: RedisAddress, tls: bool
 ) -> None:
     """6.6: every address format is supported, with and without TLS."""
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[redis]\nservers = ["{server}"]\n')
-    places = store_places(load_config(path, {}))
-    assert places is not None
-    assert places.addresses == (address,)
-    assert (places.tls is not None) == tls
+    addresses = redis_target(load_config(path, {}))
+    assert addresses is not None
+    assert addresses.addresses == (address,)
+    assert (addresses.tls is not None) == tls
 
 
-def test_without_servers_there_is_no_store(tmp_path: Path) -> None:
+def test_redis_is_disabled_without_servers(tmp_path: Path) -> None:
     """6.6: a single process counts in memory."""
     path = tmp_path / "smartgw.toml"
     path.write_text(BASE)
-    assert store_places(load_config(path, {})) is None
+    assert redis_target(load_config(path, {})) is None
 
 
 def test_a_wrong_url_is_not_shown(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ def test_validators_are_urls(url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("values", "fault"),
+    ("values", "message"),
     [
         ({"validators": ["http://api.smart-app.example"]}, "uses unencrypted HTTP"),
         ({"validators": ["http://8.8.8.8"]}, "uses unencrypted HTTP"),
@@ -53,10 +53,10 @@ def test_validators_are_urls(url: str) -> None:
     ],
     ids=str,
 )
-def test_wrong_settings_are_refused(values: dict[str, Any], fault: str) -> None:
+def test_wrong_settings_are_refused(values: dict[str, Any], message: str) -> None:
     """11.5: invalid settings are rejected with an explanation."""
     # The default grace period is also validated against an explicit interval.
-    with pytest.raises(ValidationError, match=fault):
+    with pytest.raises(ValidationError, match=message):
         PeersConfig.model_validate(values)
 
 

@@ -75,7 +75,7 @@ def test_numbers(value: float, text: str) -> None:
         [Family("a", "", "counter", {(): Histogram()})],
     ],
 )
-def test_what_the_format_does_not_allow_is_refused(families: list[Family]) -> None:
+def test_invalid_families_are_rejected(families: list[Family]) -> None:
     """11.3: a scrape never returns partially valid output."""
     with pytest.raises(ValueError, match=r"name|is a"):
         render(families)
@@ -88,6 +88,6 @@ def test_bounds_must_rise(bounds: tuple[float, ...]) -> None:
         Histogram(bounds)
 
 
-def test_nothing_renders_as_nothing() -> None:
+def test_no_families_render_as_empty_text() -> None:
     """11.3: no families render as empty text."""
     assert render([]) == ""

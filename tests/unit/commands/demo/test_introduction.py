@@ -15,15 +15,15 @@ def facts(clusters: int) -> dict[str, Any]:
         "clusters": [
             {
                 "id": cluster_id,
-                "http": f"127.0.0.1:{48080 + place}",
-                "https": f"127.0.0.1:{48443 + place}",
+                "http": f"127.0.0.1:{48080 + index}",
+                "https": f"127.0.0.1:{48443 + index}",
                 "pids": {
                     "gateway": [4194301],
                     "nats": 4194302,
                     "hosts": {f"{cluster_id}-1": 4194303, f"{cluster_id}-2": 4194304},
                 },
             }
-            for place, cluster_id in enumerate(ids)
+            for index, cluster_id in enumerate(ids)
         ],
         "apps": [
             {"app_id": app, "hostname": f"{app}.smart-app.localhost", "owner": ids[-1]}

@@ -9,22 +9,22 @@ from smartgw.control.health.nats import (
     Observation,
     evaluate_servers,
     isolated,
-    replica_faults,
+    replica_findings,
 )
 
 
-def seen(name: str, missing: str = "", error: str = "") -> Observation:
+def observation(name: str, missing: str = "", error: str = "") -> Observation:
     return Observation(name, f"{name}:4222", error, frozenset(missing))
 
 
 @pytest.mark.parametrize(
     ("observations", "states", "to_leave"),
     [
-        ([seen("a"), seen("b"), seen("c")], "up up up", ""),
-        ([seen("a", "bc"), seen("b", "a"), seen("c", "a")], "partitioned up up", "a"),
-        ([seen("a", "b"), seen("b", "a"), seen("c")], "partitioned partitioned up", ""),
-        ([seen("a", error="no response"), seen("b", "a"), seen("c", "a")], "unreachable up up", ""),
-        ([seen("a", error="no response"), seen("a"), seen("b")], "up up", ""),
+        ([observation("a"), observation("b"), observation("c")], "up up up", ""),
+        ([observation("a", "bc"), observation("b", "a"), observation("c", "a")], "partitioned up up", "a"),
+        ([observation("a", "b"), observation("b", "a"), observation("c")], "partitioned partitioned up", ""),
+        ([observation("a", error="no response"), observation("b", "a"), observation("c", "a")], "unreachable up up", ""),
+        ([observation("a", error="no response"), observation("a"), observation("b")], "up up", ""),
     ],
     ids=["healthy", "isolated", "one route", "frozen", "second address"],
 )
@@ -50,4 +50,4 @@ def test_replica_states(peer: dict[str, Any], state: str) -> None:
     assert [replica.state for replica in bucket.replicas] == ["leader", state]
     assert bucket.degraded == (state == "offline")
     expected = [] if state == "current" else [("b", f"has no current replica of smartgw ({state})")]
-    assert [(name, fault.facts["why"]) for name, fault in replica_faults([bucket])] == expected
+    assert [(name, finding.facts["why"]) for name, finding in replica_findings([bucket])] == expected

@@ -4,25 +4,25 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.base.telemetry.problem import Severity, described
-from smartgw.cli.tables import present_problems
+from smartgw.base.telemetry.problem import Severity, render_finding
+from smartgw.cli.tables import active_problems
 from smartgw.control.health.api import problem_json
 from smartgw.control.health.heartbeat import (
     MAX_BYTES,
-    MISSING,
-    SILENT,
+    MISSING_SECONDS,
+    SILENT_SECONDS,
     GatewayReport,
-    ReportBook,
+    ReportTable,
     ReportedProblem,
     decode,
     gateway_subject,
-    merged,
+    merge_problems,
     subject_of,
 )
-from smartgw.control.health.history import Course, judge
+from smartgw.control.health.history import TrackedProblem, root_causes
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.problems.report import EAST, SUBJECT
-from tests.support.problems.samples import BUS, DOWN, SLOW, STATE
+from tests.support.problems.samples import NATS_FINDING, DOWN, SLOW, STATE
 from tests.support.reported_errors import GATEWAY
 
 
@@ -41,20 +41,20 @@ def report(
     )
 
 
-def reported(since: float, ended: float | None = None) -> ReportedProblem:
+def nats_problem(since: float, ended: float | None = None) -> ReportedProblem:
     """Build a problem that reports a NATS outage."""
-    return ReportedProblem.of(Course(judge([BUS], GATEWAY)[0], since, 1, ended))
+    return ReportedProblem.of(TrackedProblem(root_causes([NATS_FINDING], GATEWAY)[0], since, 1, ended))
 
 
 @pytest.mark.parametrize("identity", [EAST, None])
-def test_a_report_arrives(identity: Identity | None) -> None:
+def test_report_round_trip(identity: Identity | None) -> None:
     """17.5: a report arrives intact, signed if the cluster has a key."""
-    sent = report(reported(1.0))
+    sent = report(nats_problem(1.0))
     keys = () if identity is None else (identity.public_key,)
     assert decode(sent.encode(identity), SUBJECT, keys) == sent
 
 
-def test_a_report_that_is_none() -> None:
+def test_invalid_report_is_ignored() -> None:
     """17.5: misattributed, altered, unsigned and malformed reports are ignored."""
     keys, good = (EAST.public_key,), report().encode(EAST)
     assert decode(good, subject_of("east", "gw-2"), keys) is None
@@ -63,16 +63,16 @@ def test_a_report_that_is_none() -> None:
     for payload in (b"", bytes(64), bytes(64) + b"[]", bytes(64) + b"{"):
         assert decode(payload, SUBJECT, ()) is None
     # Out-of-range timestamps would otherwise break the problem list for all gateways.
-    told = report(reported(1.0)).encode(None)
-    assert decode(told + b" " * MAX_BYTES, SUBJECT, ()) is None
+    encoded = report(nats_problem(1.0)).encode(None)
+    assert decode(encoded + b" " * MAX_BYTES, SUBJECT, ()) is None
     for since in (b"1e99", b"-1e99", b"Infinity", b"NaN"):
-        assert decode(told.replace(b'"since":1.0', b'"since":' + since), SUBJECT, ()) is None
+        assert decode(encoded.replace(b'"since":1.0', b'"since":' + since), SUBJECT, ()) is None
 
 
 def test_a_report_fits_into_a_message() -> None:
     """17.5: a report with thousands of long problems is truncated rather than dropped."""
-    long = replace(judge([BUS], GATEWAY)[0], message="x" * 5000)
-    sent = report(*(ReportedProblem.of(Course(long, 1.0)) for _ in range(200)))
+    long = replace(root_causes([NATS_FINDING], GATEWAY)[0], message="x" * 5000)
+    sent = report(*(ReportedProblem.of(TrackedProblem(long, 1.0)) for _ in range(200)))
     payload = sent.encode(None)
     found = decode(payload, SUBJECT, ())
     assert found is not None
@@ -80,85 +80,85 @@ def test_a_report_fits_into_a_message() -> None:
     assert len(payload) <= MAX_BYTES + 64
 
 
-def test_a_gateway_that_does_not_follow_the_state() -> None:
+def test_outdated_gateway_is_reported() -> None:
     """17.7: a gateway is outdated if it still lags ten seconds after a change."""
-    book, late = ReportBook(), report()
-    book.take(late, 0.0, 7)
-    book.take(late, 10.0, 9)
-    assert list(book.outdated(10.0)) == []
+    registry, lagging = ReportTable(), report()
+    registry.record(lagging, 0.0, 7)
+    registry.record(lagging, 10.0, 9)
+    assert list(registry.outdated(10.0)) == []
     for now in (12.0, 20.0):
-        book.take(late, now, 9)
-    (fault,) = book.outdated(20.0)
-    assert described(fault, GATEWAY).message.endswith(
+        registry.record(lagging, now, 9)
+    (finding,) = registry.outdated(20.0)
+    assert render_finding(finding, GATEWAY).message.endswith(
         "is out of date: it has revision 7 instead of 9."
     )
-    book.take(late.model_copy(update={"revision": 9}), 21.0, 9)
-    assert list(book.outdated(21.0)) == []
+    registry.record(lagging.model_copy(update={"revision": 9}), 21.0, 9)
+    assert list(registry.outdated(21.0)) == []
 
 
-def test_all_gateways_tell_of_one_problem() -> None:
+def test_shared_problem_is_merged() -> None:
     """17.5: the merged problem starts at the earliest report."""
-    slow = ReportedProblem.of(Course(judge([SLOW], GATEWAY)[0], 1.0))
+    slow = ReportedProblem.of(TrackedProblem(root_causes([SLOW], GATEWAY)[0], 1.0))
     reports = [
-        report(slow, reported(5.0)),
-        report(reported(3.0), gateway="gw-2"),
-        report(reported(1.0, ended=2.0), gateway="gw-3"),
+        report(slow, nats_problem(5.0)),
+        report(nats_problem(3.0), gateway="gw-2"),
+        report(nats_problem(1.0, ended=2.0), gateway="gw-3"),
     ]
-    first, second = merged(reports)
+    first, second = merge_problems(reports)
     assert (first.problem.id, first.problem.since) == ("nats_down", 3.0)
     assert first.gateways == ("east/gw-1", "east/gw-2")
     assert second.problem.id == "gateway_overloaded"
 
 
-def test_gateways_that_say_the_same_have_one_cause() -> None:
+def test_identical_messages_are_merged() -> None:
     """17.3, 17.5: problems that name a specific gateway stay separate."""
-    for fault, count in ((STATE, 1), (SLOW, 2)):
+    for finding, count in ((STATE, 1), (SLOW, 2)):
         reports = []
         for name in ("gw-1", "gw-2"):
-            (problem,) = judge([fault], gateway_subject("east", name))
-            reports.append(report(ReportedProblem.of(Course(problem, 1.0)), gateway=name))
-        found = merged(reports)
+            (problem,) = root_causes([finding], gateway_subject("east", name))
+            reports.append(report(ReportedProblem.of(TrackedProblem(problem, 1.0)), gateway=name))
+        found = merge_problems(reports)
         assert len(found) == count
-        assert sum(len(one.gateways) for one in found) == 2
+        assert sum(len(entry.gateways) for entry in found) == 2
 
 
-def test_the_cause_stands_above_what_was_there_before() -> None:
+def test_cause_is_listed_before_older_problems() -> None:
     """17.3: a NATS outage is listed above an older app outage."""
-    down = ReportedProblem.of(Course(judge([DOWN], GATEWAY)[0], 1.0))
-    found = merged([report(down), report(reported(5.0), gateway="gw-2")])
-    assert [one.problem.id for one in found] == ["nats_down", "app_down"]
-    listed = [problem_json(one, 9.0) for one in found]
-    assert present_problems([listed[1:], listed[:1]]) == listed
+    down = ReportedProblem.of(TrackedProblem(root_causes([DOWN], GATEWAY)[0], 1.0))
+    found = merge_problems([report(down), report(nats_problem(5.0), gateway="gw-2")])
+    assert [entry.problem.id for entry in found] == ["nats_down", "app_down"]
+    listed = [problem_json(entry, 9.0) for entry in found]
+    assert active_problems([listed[1:], listed[:1]]) == listed
 
 
 def test_the_most_urgent_report_of_a_problem_counts() -> None:
     """17.2: an app may be down in one cluster while it is still served in others."""
     served, down = (
-        ReportedProblem.of(Course(replace(judge([BUS], GATEWAY)[0], severity=severity), since))
+        ReportedProblem.of(TrackedProblem(replace(root_causes([NATS_FINDING], GATEWAY)[0], severity=severity), since))
         for severity, since in ((Severity.WARNING, 1.0), (Severity.CRITICAL, 2.0))
     )
-    (found,) = merged([report(served), report(down, gateway="gw-2")])
+    (found,) = merge_problems([report(served), report(down, gateway="gw-2")])
     assert found.problem == down
 
 
-def test_a_gateway_that_starts_anew_is_answered_at_once() -> None:
+def test_restarted_gateway_gets_an_immediate_reply() -> None:
     """13.6: a new process with a known name needs its tunnel assignments."""
-    book = ReportBook()
-    for place, starts in (("a", True), ("a", False), ("b", True), ("b", False)):
-        told = report().model_copy(update={"places": ((place, ""),)})
-        assert book.take(told, 0.0) is starts
+    registry = ReportTable()
+    for replica, starts in (("a", True), ("a", False), ("b", True), ("b", False)):
+        encoded = report().model_copy(update={"places": ((replica, ""),)})
+        assert registry.record(encoded, 0.0) is starts
 
 
-def test_a_gateway_falls_silent() -> None:
+def test_silent_gateway_is_reported() -> None:
     """17.5: the timeout is 15 s of NATS uptime; clean shutdowns are exempt."""
-    book = ReportBook()
-    book.take(report(), 0.0)
-    book.take(report(gateway="gw-2"), 0.0)
-    book.take(report(gateway="gw-2", leaving=True), 1.0)
-    assert [current for _, current in book.last(SILENT - 1)] == [True]
-    assert [*book.silent(MISSING - 1, 0.0)] == []
-    assert [*book.silent(MISSING + 1, 10.0)] == []
-    (fault,) = book.silent(MISSING, 0.0, "east")
-    assert fault.facts["gateway"] == "gw-1"
-    assert "one gateway left" in str(fault.facts["left"])
-    assert [current for _, current in book.last(SILENT)] == [False]
+    registry = ReportTable()
+    registry.record(report(), 0.0)
+    registry.record(report(gateway="gw-2"), 0.0)
+    registry.record(report(gateway="gw-2", leaving=True), 1.0)
+    assert [current for _, current in registry.last(SILENT_SECONDS - 1)] == [True]
+    assert [*registry.silent(MISSING_SECONDS - 1, 0.0)] == []
+    assert [*registry.silent(MISSING_SECONDS + 1, 10.0)] == []
+    (finding,) = registry.silent(MISSING_SECONDS, 0.0, "east")
+    assert finding.facts["gateway"] == "gw-1"
+    assert "one gateway left" in str(finding.facts["left"])
+    assert [current for _, current in registry.last(SILENT_SECONDS)] == [False]

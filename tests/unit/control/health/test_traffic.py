@@ -8,8 +8,8 @@ import pytest
 from smartgw.base.telemetry.problem import Problem
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, median_ms
 from smartgw.control.health import traffic_history
-from smartgw.control.health.history import judge
-from smartgw.control.health.traffic import STEP, STEPS, TrafficWatch
+from smartgw.control.health.history import root_causes
+from smartgw.control.health.traffic import STEP_SECONDS, STEPS, TrafficWatch
 from tests.support.reported_errors import GATEWAY
 
 
@@ -18,7 +18,7 @@ class Traffic:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.watch = TrafficWatch(self.now)
+        self.monitor = TrafficWatch(self.now)
 
     def send(self, *answers: tuple[str, int, float], refused: str = "") -> list[Problem]:
         """Record 20 responses per (host, status, seconds) and return the resulting problems."""
@@ -27,11 +27,11 @@ class Traffic:
             for _ in range(20):
                 counts.count("shop", host, status, seconds)
         if refused:
-            counts.refuse("shop", refused, 20)
+            counts.count_rate_limited("shop", refused, 20)
         # Serialize the counts as if they came from another process.
-        self.watch.add(pickle.loads(pickle.dumps(counts)), self.now)
-        found = judge(self.watch.faults(self.now, lambda app: 600, lambda app: False), GATEWAY)
-        self.now += STEP
+        self.monitor.add(pickle.loads(pickle.dumps(counts)), self.now)
+        found = root_causes(self.monitor.findings(self.now, lambda app: 600, lambda app: False), GATEWAY)
+        self.now += STEP_SECONDS
         return list(found)
 
 
@@ -41,15 +41,15 @@ def test_a_host_that_becomes_slow() -> None:
     fast = ("shop-1", 200, 0.08)
     for _ in range(STEPS + 1):
         assert traffic.send(fast, ("shop-2", 200, 0.08)) == []
-    told = [traffic.send(fast, ("shop-2", 200, 2.4)) for _ in range(STEPS)][-1]
-    (problem,) = told
+    problems = [traffic.send(fast, ("shop-2", 200, 2.4)) for _ in range(STEPS)][-1]
+    (problem,) = problems
     assert problem.id == "app_slow"
     assert problem.message.endswith(" Only shop-2 is slow.")
     assert problem.next == "Drain the host, then check its machine: smartgw drain --host shop-2"
     assert [traffic.send(fast, ("shop-2", 200, 0.08)) for _ in range(STEPS)][-1] == []
 
 
-def test_a_slow_app_is_as_usual() -> None:
+def test_consistently_slow_app_is_not_reported() -> None:
     """17.8: consistently slow app is not reported."""
     traffic = Traffic()
     assert [traffic.send(("shop-1", 200, 2.0)) for _ in range(3 * STEPS)][-1] == []
@@ -57,16 +57,16 @@ def test_a_slow_app_is_as_usual() -> None:
 
 def test_a_suspended_app() -> None:
     """17.7: the problem is reported only while the app is suspended and receiving requests."""
-    watch, counts = TrafficWatch(0.0), TrafficCounts()
-    counts.fail("shop", "app_suspended")
-    watch.add(counts, 0.0)
+    monitor, counts = TrafficWatch(0.0), TrafficCounts()
+    counts.count_error("shop", "app_suspended")
+    monitor.add(counts, 0.0)
 
-    def told(*suspended: str) -> list[str]:
-        faults = watch.faults(1.0, lambda app: 600, suspended.__contains__)
-        return [problem.id for problem in judge(faults, GATEWAY)]
+    def reported_ids(*suspended: str) -> list[str]:
+        findings = monitor.findings(1.0, lambda app: 600, suspended.__contains__)
+        return [problem.id for problem in root_causes(findings, GATEWAY)]
 
-    assert told("shop") == ["app_suspended"]
-    assert told() == []
+    assert reported_ids("shop") == ["app_suspended"]
+    assert reported_ids() == []
 
 
 def test_an_app_that_fails() -> None:
@@ -80,19 +80,19 @@ def test_an_app_that_fails() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reason", "what"),
+    ("reason", "expected"),
     [("plugin_failed", "A Python plugin"), ("auth_unavailable", "The authentication service")],
 )
-def test_a_plugin_that_fails(reason: str, what: str) -> None:
+def test_a_plugin_that_fails(reason: str, expected: str) -> None:
     """17.8: a plugin is reported once it fails 5% of requests."""
     traffic, counts = Traffic(), TrafficCounts()
     counts.count("shop", "", 503, 0.0, answered=False)
-    counts.fail("shop", reason)
-    traffic.watch.add(counts, traffic.now)
+    counts.count_error("shop", reason)
+    traffic.monitor.add(counts, traffic.now)
     assert traffic.send(("shop-1", 200, 0.01)) == []
-    traffic.watch.add(counts, traffic.now)
+    traffic.monitor.add(counts, traffic.now)
     (problem,) = traffic.send()
-    assert problem.message == f"{what} for shop failed on 2 of 22 requests in the last minute."
+    assert problem.message == f"{expected} for shop failed on 2 of 22 requests in the last minute."
 
 
 def test_a_client_over_its_limit() -> None:
@@ -106,48 +106,48 @@ def test_a_client_over_its_limit() -> None:
     assert traffic.send(("shop-1", 200, 0.01)) == []
 
 
-def test_counts_have_a_bound() -> None:
+def test_counts_are_bounded() -> None:
     """17.8: many apps and clients cannot exhaust memory, and all counts expire."""
     traffic = Traffic()
     for number in range(2 * MAX_KEYS):
         counts = TrafficCounts()
         counts.count(f"app-{number}", "h", 200, 0.01)
-        counts.refuse(f"app-{number}", "c")
-        traffic.watch.add(counts, traffic.now)
-    assert len(traffic.watch._minute) == MAX_KEYS
+        counts.count_rate_limited(f"app-{number}", "c")
+        traffic.monitor.add(counts, traffic.now)
+    assert len(traffic.monitor._minute) == MAX_KEYS
     for _ in range(STEPS + 1):
         traffic.send()
-    assert traffic.watch._minute == {}
+    assert traffic.monitor._minute == {}
 
 
-def test_the_last_minutes_are_kept() -> None:
+def test_recent_history_is_retained() -> None:
     """17.12: 15 minutes per app and host, an hour per gateway; quiet rows are evicted."""
-    watch = TrafficWatch(0.0)
+    monitor = TrafficWatch(0.0)
 
     def send(step: int, *hosts: str) -> dict[str, Any]:
         counts = TrafficCounts()
         for host in hosts:
             counts.count("shop", host, 200 if host else 502, 0.08, answered=bool(host))
         if "" in hosts:
-            counts.fail("shop", "no_upstream")
-        watch.add(counts, STEP * step, (100 * (step + 1), step + 1))
-        assert [*watch.faults(STEP * (step + 1), lambda app: 600, lambda app: False)] == []
-        assert [*watch.remember()] == []
-        return watch.history.of("shop")
+            counts.count_error("shop", "no_upstream")
+        monitor.add(counts, STEP_SECONDS * step, (100 * (step + 1), step + 1))
+        assert [*monitor.findings(STEP_SECONDS * (step + 1), lambda app: 600, lambda app: False)] == []
+        assert [*monitor.update_history()] == []
+        return monitor.history.for_app("shop")
 
     assert send(0, "shop-1")["requests"] == [1]
     found = send(1, "shop-1", "shop-1", "shop-2", "")
     assert (found["requests"], found["failed"]) == ([1, 4], [0, 1])
     assert found["errors"] == {"no_upstream": [0, 1]}
     assert 56 < found["median_ms"][-1] < 120
-    assert watch.history.of("shop", "shop-1")["requests"] == [1, 2]
-    whole = watch.history.of_gateway()
-    assert (whole["requests"], whole["failed"]) == ([100, 100], [1, 1])
+    assert monitor.history.for_app("shop", "shop-1")["requests"] == [1, 2]
+    gateway_history = monitor.history.for_gateway()
+    assert (gateway_history["requests"], gateway_history["failed"]) == ([100, 100], [1, 1])
     for step in range(2, traffic_history.STEPS + 2):
         send(step)
-    assert watch.history._apps._rows == {}
-    assert len(watch.history.of("shop")["requests"]) == traffic_history.STEPS
-    assert len(watch.history.of_gateway()["requests"]) == traffic_history.STEPS + 2
+    assert monitor.history._apps._rows == {}
+    assert len(monitor.history.for_app("shop")["requests"]) == traffic_history.STEPS
+    assert len(monitor.history.for_gateway()["requests"]) == traffic_history.STEPS + 2
     rows = traffic_history.RecentRows(2, 1, 2)
     assert [*rows.add({("a", None): (1,), ("b", None): (9,), ("c", None): (5,)})] == []
     assert [rows.columns((app, None))[0][-1] for app in "abc"] == [0, 9, 5]
@@ -164,7 +164,7 @@ def test_the_median() -> None:
 
 def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
     """17.8: a host is reported from five consecutive failures until its next success."""
-    watch = TrafficWatch(0.0)
+    monitor = TrafficWatch(0.0)
 
     def step(now: float, *statuses: int) -> list[Problem]:
         counts = TrafficCounts()
@@ -172,15 +172,15 @@ def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
             counts.count("shop", "shop-1", 200, 0.01)
         for status in statuses:
             counts.count("shop", "shop-2", status, 0.01)
-        list(watch.faults(now, lambda app: 600, lambda app: False))
-        watch.add(counts, now)
-        return list(judge(watch.faults(now, lambda app: 600, lambda app: False), GATEWAY))
+        list(monitor.findings(now, lambda app: 600, lambda app: False))
+        monitor.add(counts, now)
+        return list(root_causes(monitor.findings(now, lambda app: 600, lambda app: False), GATEWAY))
 
     assert step(0.0, 200, 200) == []
-    assert step(STEP, 500, 500, 500) == []
-    (problem,) = step(2 * STEP, 500, 500)
+    assert step(STEP_SECONDS, 500, 500, 500) == []
+    (problem,) = step(2 * STEP_SECONDS, 500, 500)
     assert (
         problem.message == "shop-2 is failing every request for shop: the last 5 got a 5xx status."
     )
     assert "throttled" in problem.effect
-    assert step(3 * STEP, 404) == []
+    assert step(3 * STEP_SECONDS, 404) == []

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.control.sync.applier import JudgedFile
-from smartgw.control.sync.nacks import JudgedChange
+from smartgw.control.sync.applier import TrackedChangeFile
+from smartgw.control.sync.nacks import TrackedChange
 from smartgw_hosts import keyfile
 from tests.support.gateway import seed_file
 
@@ -15,11 +15,11 @@ def test_a_file_of_the_previous_cluster_key_is_reported_once(
 ) -> None:
     path = tmp_path / "changes.trial"
     old, new = (keyfile.load(seed_file(tmp_path / name, name)) for name in ("old", "new"))
-    file = JudgedFile(path, old)
-    file.write(JudgedChange((2,), 1, {}))
+    file = TrackedChangeFile(path, old)
+    file.write(TrackedChange((2,), 1, {}))
     file.close()
     for _ in range(2):
-        file = JudgedFile(path, new)
+        file = TrackedChangeFile(path, new)
         assert file.read() == []
         file.write()
         file.close()

@@ -23,7 +23,7 @@ def settings(**changes: Any) -> Settings:
 
 
 @pytest.mark.parametrize(
-    ("changes", "kept"),
+    ("changes", "needs_restart"),
     [
         ({}, ()),
         (
@@ -48,11 +48,11 @@ def settings(**changes: Any) -> Settings:
         ),
     ],
 )
-def test_what_changes_and_what_is_named(changes: dict[str, Any], kept: tuple[str, ...]) -> None:
+def test_reloadable_settings(changes: dict[str, Any], needs_restart: tuple[str, ...]) -> None:
     """11.1: SIGHUP applies settings that need no new sockets and lists the rest."""
     current, wanted = settings(), settings(**changes)
     merged, found = merge(current, wanted)
-    assert found == kept
+    assert found == needs_restart
     assert merged.timeouts == wanted.timeouts
     assert merged.base_domains == wanted.base_domains
     assert merged.log.level == wanted.log.level

@@ -1,40 +1,40 @@
 """Tests worker restarts and stuck worker detection."""
 
 from smartgw.control.workers.slot import (
-    MOST_SECONDS,
+    MAX_RESTART_SECONDS,
     SILENT_TICKS,
     STARTING_TICKS,
-    Restarts,
-    Silence,
+    RestartBackoff,
+    Watchdog,
 )
 
 
 def test_a_worker_is_replaced_at_once() -> None:
     """11.1: a worker that dies after running normally is replaced immediately."""
-    restarts = Restarts()
-    assert restarts.died(60.0) == 0.0
-    assert restarts.died(60.0) == 0.0
+    restarts = RestartBackoff()
+    assert restarts.record_crash(60.0) == 0.0
+    assert restarts.record_crash(60.0) == 0.0
     assert restarts.count == 2
 
 
-def test_one_that_dies_of_its_start_is_waited_for() -> None:
+def test_crash_loop_backs_off() -> None:
     """11.1: the backoff is capped and resets after a healthy run."""
-    restarts = Restarts()
-    delays = [restarts.died(0.1) for _ in range(9)]
+    restarts = RestartBackoff()
+    delays = [restarts.record_crash(0.1) for _ in range(9)]
     assert delays[:4] == [0.0, 0.25, 0.5, 1.0]
-    assert delays[-1] == MOST_SECONDS
-    assert restarts.died(60.0) == 0.0
+    assert delays[-1] == MAX_RESTART_SECONDS
+    assert restarts.record_crash(60.0) == 0.0
 
 
-def test_silence_is_counted_in_our_own_ticks() -> None:
+def test_silence_is_measured_in_supervisor_ticks() -> None:
     """1.7: a paused supervisor does not blame its workers."""
-    silence = Silence()
+    silence = Watchdog()
     assert [silence.tick() for _ in range(STARTING_TICKS)] == [False] * STARTING_TICKS
     assert silence.tick()
-    silence.heard()
+    silence.reset()
     assert [silence.tick() for _ in range(SILENT_TICKS)] == [False] * SILENT_TICKS
     assert silence.tick()
-    silence.heard()
+    silence.reset()
     assert not silence.tick()
-    silence = Silence()
+    silence = Watchdog()
     assert [silence.tick() for _ in range(STARTING_TICKS)] == [False] * STARTING_TICKS

@@ -34,7 +34,7 @@ def pool() -> WorkerPool:
     return WorkerPool(Settings.model_validate(SETTINGS), (), ProcessConfig())
 
 
-class Channel:
+class FakeChannel:
     """Records sent messages and blocks until the test releases it."""
 
     def __init__(self) -> None:
@@ -51,64 +51,64 @@ class Channel:
         await self.free.wait()
 
 
-def attach(made: WorkerPool) -> tuple[Feed, Channel]:
+def attach(worker_pool: WorkerPool) -> tuple[Feed, FakeChannel]:
     """Give the first slot a new feed, as when its worker starts."""
-    channel = Channel()
-    feed = made.slots[0].feed = Feed(cast("Any", channel), made._state.retained)
+    channel = FakeChannel()
+    feed = worker_pool.slots[0].feed = Feed(cast("Any", channel), worker_pool._state.retained)
     return feed, channel
 
 
-async def turns(count: int = 5) -> None:
+async def run_loop_iterations(count: int = 5) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def test_all_must_be_there_at_one_moment() -> None:
+async def test_all_workers_must_be_ready_at_once() -> None:
     """11.1: the pool waits again for a worker that started and then died."""
-    made = pool()
-    one, other = (slot.serving for slot in made.slots)
-    waiting = asyncio.create_task(made.there())
-    one.set()
-    await turns()
-    one.clear()
+    worker_pool = pool()
+    first, other = (slot.serving for slot in worker_pool.slots)
+    waiting = asyncio.create_task(worker_pool.wait_started())
+    first.set()
+    await run_loop_iterations()
+    first.clear()
     other.set()
-    await turns()
+    await run_loop_iterations()
     assert not waiting.done()
-    one.set()
+    first.set()
     await asyncio.wait_for(waiting, PATIENCE)
 
 
-async def test_who_does_not_know_all_hosts_accepts_nobody() -> None:
+async def test_worker_accepts_only_after_syncing_hosts() -> None:
     """11.1: a worker resumes after its last pending update."""
-    made = pool()
-    made.declare((), complete=False)
-    feed, channel = attach(made)
-    feeding = asyncio.create_task(feed.run(lambda: made._state.accepting))
-    await turns()
-    feed.order(DrainStep.RETIRE)
-    made._state.order(DrainStep.RESUME)
-    feed.order(DrainStep.RESUME)
-    await turns()
+    worker_pool = pool()
+    worker_pool.declare((), complete=False)
+    feed, channel = attach(worker_pool)
+    feed_task = asyncio.create_task(feed.run(lambda: worker_pool._state.accepting))
+    await run_loop_iterations()
+    feed.run_drain_step(DrainStep.RETIRE)
+    worker_pool._state.run_drain_step(DrainStep.RESUME)
+    feed.run_drain_step(DrainStep.RESUME)
+    await run_loop_iterations()
     assert channel.sent[-1] is DrainStep.RETIRE
     channel.free.set()
-    await turns(20)
+    await run_loop_iterations(20)
     assert channel.sent[-2:] == [Signal.ACCEPT, DrainStep.RESUME]
-    feed.order(DrainStep.RESUME)
+    feed.run_drain_step(DrainStep.RESUME)
     assert channel.sent[-2:] == [DrainStep.RESUME, DrainStep.RESUME]
-    feeding.cancel()
+    feed_task.cancel()
 
 
 async def test_a_new_worker_gets_the_current_values_in_order() -> None:
     """11.1, 16.2: keys precede the apps that require them, and all parts precede their commit."""
     table = KeyedTopic[int]("table", Stage.API_KEYS)
-    made = pool()
-    made.declare(("old",), complete=False)
-    made.declare(("new",), complete=True)
-    made.register(lambda _: None, lambda: ["shop"], changed=())
-    made.publish(table, {"a": 1, "b": 2})
-    made.publish(table, {"a": None, "c": 3})
-    made.publish(topics.ACCESS_STALE, True)
-    feed, channel = attach(made)
+    worker_pool = pool()
+    worker_pool.declare(("old",), complete=False)
+    worker_pool.declare(("new",), complete=True)
+    worker_pool.register(lambda _: None, lambda: ["shop"], changed=())
+    worker_pool.publish(table, {"a": 1, "b": 2})
+    worker_pool.publish(table, {"a": None, "c": 3})
+    worker_pool.publish(topics.ACCESS_STALE, True)
+    feed, channel = attach(worker_pool)
     channel.free.set()
     await feed._send_due()
     assert channel.sent == [
@@ -124,23 +124,23 @@ async def test_a_new_worker_gets_the_current_values_in_order() -> None:
 async def test_a_worker_that_lags_gets_only_the_latest_value() -> None:
     """11.1: changes do not queue up, and only the latest one has to be acknowledged."""
     number = Topic[int]("number", Stage.FIRST, acknowledged=True)
-    made = pool()
-    feed, channel = attach(made)
-    made.slots[0].serving.set()
-    made.publish(number, 1)
+    worker_pool = pool()
+    feed, channel = attach(worker_pool)
+    worker_pool.slots[0].serving.set()
+    worker_pool.publish(number, 1)
     sending = asyncio.create_task(feed._send_due())
-    await turns()
+    await run_loop_iterations()
     for value in range(2, 1001):
-        made.publish(number, value)
-    delivered = made.delivered(number)
-    made.publish(topics.ACCESS_STALE, True)
+        worker_pool.publish(number, value)
+    delivered = worker_pool.delivered(number)
+    worker_pool.publish(topics.ACCESS_STALE, True)
     assert channel.sent == [Publication("number", 1), Publication(topics.ACCESS_STALE.name, True)]
     channel.free.set()
     await sending
     assert channel.sent[2:] == [Ack("number", 1), Publication("number", 1000), Ack("number", 1000)]
-    made.slots[0]._receive(Ack("number", 1))
+    worker_pool.slots[0]._receive(Ack("number", 1))
     assert not delivered()
-    made.slots[0]._receive(Ack("number", 1000))
+    worker_pool.slots[0]._receive(Ack("number", 1000))
     assert delivered()
 
 
@@ -149,15 +149,15 @@ def test_declared_apps(before: set[str], after: set[str], complete: bool) -> Non
     """11.2: the apps that exist, and whether all are known, arrive as a change."""
 
     async def check() -> None:
-        made = pool()
-        feed, channel = attach(made)
+        worker_pool = pool()
+        feed, channel = attach(worker_pool)
         channel.free.set()
         for apps in (before, after):
-            made.declare(apps, complete)
+            worker_pool.declare(apps, complete)
             await feed._send_due()
         for message in cast("list[Publication]", channel.sent):
-            made.local.handlers.dispatch(message.name, message.value)
-        assert made.local.routes._apps == after
+            worker_pool.local.handlers.dispatch(message.name, message.value)
+        assert worker_pool.local.routes._apps == after
         assert channel.sent[-1] == Publication(topics.COMPLETE.name, complete)
 
     asyncio.run(check())
@@ -166,18 +166,18 @@ def test_declared_apps(before: set[str], after: set[str], complete: bool) -> Non
 async def test_a_dead_worker_has_no_tunnels() -> None:
     """13.7: this includes tunnels whose handshake was verified after the worker died."""
     left: list[str] = []
-    made = pool()
-    made.handlers.subscribe(topics.WORKER_EXITED, left.append)
-    made.handlers.handle(Call[float, None]("judge"), asyncio.sleep)
-    slot = made.slots[0]
-    slot.place_id = "p1"
+    worker_pool = pool()
+    worker_pool.handlers.subscribe(topics.WORKER_EXITED, left.append)
+    worker_pool.handlers.handle(Call[float, None]("judge"), asyncio.sleep)
+    slot = worker_pool.slots[0]
+    slot.replica_id = "p1"
     slot._receive(Request("judge", 0, 1))
     slot._clean_up()
-    await turns()
+    await run_loop_iterations()
     assert left == ["p1", "p1"]
 
 
-class Process:
+class FakeProcess:
     """A process that lives until it is killed."""
 
     pid = 4242
@@ -196,9 +196,9 @@ class Process:
         return self.returncode
 
 
-async def test_an_error_of_ours_leaves_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_internal_error_leaks_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Any failure during worker startup closes the process and the channel."""
-    made: list[Process] = []
+    worker_pool: list[FakeProcess] = []
     pairs: list[tuple[socket.socket, socket.socket]] = []
     real = socket.socketpair
 
@@ -206,12 +206,12 @@ async def test_an_error_of_ours_leaves_no_process(monkeypatch: pytest.MonkeyPatc
         pairs.append(real())
         return pairs[-1]
 
-    async def no_process(*_: object, **__: object) -> Process:
+    async def no_process(*_: object, **__: object) -> FakeProcess:
         raise OSError(11, "no process")
 
-    async def make(*_: object, **__: object) -> Process:
-        made.append(Process())
-        return made[-1]
+    async def spawn(*_: object, **__: object) -> FakeProcess:
+        worker_pool.append(FakeProcess())
+        return worker_pool[-1]
 
     async def no_channel(*_: object, **__: object) -> None:
         raise ValueError("a fault of ours")
@@ -222,20 +222,20 @@ async def test_an_error_of_ours_leaves_no_process(monkeypatch: pytest.MonkeyPatc
         patch.setattr(asyncio, "create_subprocess_exec", no_process)
         with pytest.raises(OSError, match="no process"):
             await asyncio.wait_for(slot._run_process(), PATIENCE)
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", make)
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", spawn)
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.get_running_loop(), "create_unix_connection", no_channel)
         with pytest.raises(ValueError, match="a fault of ours"):
             await asyncio.wait_for(slot._run_process(), PATIENCE)
-    assert [one.returncode for one in made] == [-9]
+    assert [first.returncode for first in worker_pool] == [-9]
 
-    async def fails(*_: object) -> None:
+    async def fail(*_: object) -> None:
         await asyncio.sleep(0)
         raise KeyError("a fault of ours")
 
-    monkeypatch.setattr(Feed, "run", fails)
+    monkeypatch.setattr(Feed, "run", fail)
     with pytest.raises(KeyError):
         await asyncio.wait_for(slot._run_process(), PATIENCE)
-    assert [one.returncode for one in made] == [-9, -9]
-    await turns()
+    assert [first.returncode for first in worker_pool] == [-9, -9]
+    await run_loop_iterations()
     assert [end.fileno() for ends in pairs for end in ends] == [-1] * 6

@@ -9,29 +9,29 @@ from smartgw.features.apps.kinds import keep_internal
 from smartgw.features.apps.monitor import find_bypasses
 from smartgw.features.apps.queries import changed_apps, get_app, is_internal_app, routing_update
 from smartgw.features.apps.records import App, app_key
-from smartgw.features.apps.terms import read_terms
-from smartgw.features.remote.source import Portion
+from smartgw.features.apps.terms import read_access_policy
+from smartgw.features.remote.source import StateSubset
 from smartgw.routing.clusters.forward_tokens import ForwardToken
-from smartgw.routing.rules.document import SomeHosts
+from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.table import AppUpdate, RoutingTable
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import decode, encode
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 
 
-def app(app_id: str, *deployed: str, tenant: str | None = None, **terms: Any) -> App:
+def app(app_id: str, *deployed: str, tenant: str | None = None, **access: Any) -> App:
     if deployed:
-        terms["catalog"] = {"models": {"m": [{"id": one, "app": one} for one in deployed]}}
-    return App(app_id, tenant=tenant, terms=read_terms(terms))
+        access["catalog"] = {"models": {"m": [{"id": deployed_id, "app": deployed_id} for deployed_id in deployed]}}
+    return App(app_id, tenant=tenant, access=read_access_policy(access))
 
 
-def state(*apps: App) -> Desired:
-    return Desired().after({app_key(one.app_id): one for one in apps})[0]
+def state(*apps: App) -> ConfigState:
+    return ConfigState().with_change({app_key(deployed_id.app_id): deployed_id for deployed_id in apps})[0]
 
 
-def test_a_catalog_closes_neither_itself_nor_another_catalog() -> None:
-    desired = state(app("one", "one", "two"), app("two", "gpu"))
-    assert [is_internal_app(desired, name) for name in ("one", "two", "gpu")] == [
+def test_catalog_apps_stay_public() -> None:
+    config_state = state(app("one", "one", "two"), app("two", "gpu"))
+    assert [is_internal_app(config_state, name) for name in ("one", "two", "gpu")] == [
         False,
         False,
         True,
@@ -39,17 +39,17 @@ def test_a_catalog_closes_neither_itself_nor_another_catalog() -> None:
 
 
 def test_only_the_last_deployment_makes_the_exposure_explicit() -> None:
-    desired = state(app("one", "gpu", "open"), app("two", "gpu"), app("open", exposure="public"))
-    assert keep_internal(desired, {app_key("one"): None}) == {}
+    config_state = state(app("one", "gpu", "open"), app("two", "gpu"), app("open", exposure="public"))
+    assert keep_internal(config_state, {app_key("one"): None}) == {}
     both = dict.fromkeys(map(app_key, ("one", "two")))
-    assert keep_internal(desired, both) == {app_key("gpu"): app("gpu", exposure="internal")}
+    assert keep_internal(config_state, both) == {app_key("gpu"): app("gpu", exposure="internal")}
 
 
 def test_a_deployment_does_not_register_an_app() -> None:
     """3.3: where only registered apps are served, naming one in a catalog is not enough."""
-    desired = state(app("one", "gpu"))
-    assert "gpu" in changed_apps(desired.whole())
-    update = routing_update(desired, "gpu")
+    config_state = state(app("one", "gpu"))
+    assert "gpu" in changed_apps(config_state.full_diff())
+    update = routing_update(config_state, "gpu")
     assert isinstance(update, AppUpdate)
     table = RoutingTable(("apps.example",), (), announced=False)
     table.declare(("gpu",), complete=True)
@@ -57,7 +57,7 @@ def test_a_deployment_does_not_register_an_app() -> None:
     assert table.publish().app("gpu") is None
     snapshot = table.admit()
     assert snapshot.lookup(b"gpu.apps.example") is None
-    assert snapshot.lookup_inside(b"gpu.apps.example") is not None
+    assert snapshot.lookup_internal(b"gpu.apps.example") is not None
 
 
 @pytest.mark.parametrize("exposure", ["auto", "public", "internal"])
@@ -66,13 +66,13 @@ def test_the_exposure_is_stored(exposure: str) -> None:
     assert decode(app_key("gpu"), encode(record)) == record
 
 
-def test_an_unreadable_catalog_still_closes_its_apps() -> None:
+def test_unreadable_catalog_keeps_its_apps_internal() -> None:
     newer = encode(app("one", "gpu")).replace(b'"v":2', b'"v":99')
-    draft = Draft(Desired())
-    draft.take(KeyValueEntry(app_key("one"), newer, revision=1, time=0.0))
-    desired, difference = draft.done(1, "bucket")
-    assert get_app(desired, "one") is None
-    assert is_internal_app(desired, "gpu")
+    draft = Draft(ConfigState())
+    draft.apply_entry(KeyValueEntry(app_key("one"), newer, revision=1, time=0.0))
+    config_state, difference = draft.build(1, "bucket")
+    assert get_app(config_state, "one") is None
+    assert is_internal_app(config_state, "gpu")
     assert "gpu" in changed_apps(difference)
 
 
@@ -90,7 +90,7 @@ async def test_a_peer_reaches_a_deployed_app_only_through_a_catalog(
     assert isinstance(update, AppUpdate)
     gateway.put_update(update)
     exchange = gateway.exchange("gpu")
-    exchange.mark = ForwardToken(
+    exchange.forward_token = ForwardToken(
         sender="c2",
         audience="c1",
         kind=TokenKind.FAILOVER,
@@ -101,26 +101,26 @@ async def test_a_peer_reaches_a_deployed_app_only_through_a_catalog(
         time_ms=0,
         remaining_ms=30_000,
         counter=1,
-        hosts=SomeHosts() if by_route else None,
+        hosts=HostSubset() if by_route else None,
     )
     if deployment is not None:
         assert gateway.proxy.filters.receive_deployment is not None
-        gateway.proxy.filters.receive_deployment(exchange, exchange.mark, deployment)
+        gateway.proxy.filters.receive_deployment(exchange, exchange.forward_token, deployment)
     gateway.proxy.accept(exchange)
     assert await gateway.outcome(exchange) == outcome
 
 
-def test_a_remote_gateway_closes_an_app_whose_catalog_it_cannot_see() -> None:
-    desired = state(app("gpu", tenant="acme"))
-    portion = Portion("c1", ["acme"])
-    portion.follow(desired)
-    portion.follow(desired.after({app_key("one"): app("one", "gpu")})[0])
-    sent = decode(app_key("gpu"), portion.values[app_key("gpu")])
+def test_remote_gateway_keeps_an_app_internal_without_its_catalog() -> None:
+    config_state = state(app("gpu", tenant="acme"))
+    scope = StateSubset("c1", ["acme"])
+    scope.update(config_state)
+    scope.update(config_state.with_change({app_key("one"): app("one", "gpu")})[0])
+    sent = decode(app_key("gpu"), scope.values[app_key("gpu")])
     assert sent == app("gpu", tenant="acme", exposure="internal")
 
 
 @pytest.mark.parametrize(
-    ("other", "how"),
+    ("other", "bypass"),
     [
         (app("gpu"), None),
         (app("gpu", exposure="public"), "is public and requires no key"),
@@ -132,12 +132,12 @@ def test_a_remote_gateway_closes_an_app_whose_catalog_it_cannot_see() -> None:
         (app("paid", "gpu", callers=["keys"]), None),
     ],
 )
-def test_ways_around_a_catalog(other: App, how: str | None) -> None:
+def test_catalog_bypasses_are_reported(other: App, bypass: str | None) -> None:
     found = find_bypasses(state(app("one", "gpu", callers=["keys"]), other))
-    assert [fault.facts["how"] for fault in found] == ([how] if how else [])
+    assert [finding.facts["how"] for finding in found] == ([bypass] if bypass else [])
 
 
 def test_a_warning_does_not_name_the_catalog_of_another_tenant() -> None:
-    desired = state(app("secret", "gpu", callers=["keys"]), app("free", "gpu", tenant="acme"))
-    (fault,) = find_bypasses(desired)
-    assert "secret" not in str(fault.facts)
+    config_state = state(app("secret", "gpu", callers=["keys"]), app("free", "gpu", tenant="acme"))
+    (finding,) = find_bypasses(config_state)
+    assert "secret" not in str(finding.facts)

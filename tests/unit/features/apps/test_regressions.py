@@ -2,11 +2,11 @@
 
 import pytest
 
-from smartgw.base.errors import ANSWERS, Reason
-from smartgw.base.telemetry.failed_requests import WrongRequest
+from smartgw.base.errors import ERROR_SPECS, Reason
+from smartgw.base.telemetry.failed_requests import FailedRequest
 from smartgw.base.telemetry.problem import Problem
 from smartgw.base.telemetry.traffic_counts import TrafficCounts, section_bit
-from smartgw.control.health.history import judge
+from smartgw.control.health.history import root_causes
 from smartgw.control.health.traffic import TrafficWatch
 from smartgw.features.apps.records import PLATFORM, App, app_key, rules_key
 from smartgw.features.apps.regressions import (
@@ -16,8 +16,8 @@ from smartgw.features.apps.regressions import (
     RegressionWatch,
     app_change,
 )
-from smartgw.features.apps.terms import read_terms
-from smartgw.state.desired import Desired
+from smartgw.features.apps.terms import read_access_policy
+from smartgw.state.desired import ConfigState
 from tests.support.reported_errors import GATEWAY
 
 SCAN = [f"/probe-{number}" for number in range(30)]
@@ -32,9 +32,9 @@ class Shop:
         self.watch = RegressionWatch(self.now, self.traffic.minute, lambda _: "")
 
     def change_rules(self, generation: int, app_id: str = "shop") -> None:
-        change = app_change(rules_key(app_id), Desired(), Desired(), generation)
+        change = app_change(rules_key(app_id), ConfigState(), ConfigState(), generation)
         assert change is not None
-        self.watch.changed(change, self.now)
+        self.watch.watch_change(change, self.now)
 
     def send(
         self,
@@ -45,22 +45,22 @@ class Shop:
     ) -> list[Problem]:
         """Repeat some requests in each step, and return the problems after the last step."""
         problems: list[Problem] = []
-        status = ANSWERS[reason].status
+        status = ERROR_SPECS[reason].status
         for _ in range(int(seconds / 5)):
             counts = TrafficCounts()
             for path in served:
                 counts.count("shop", "shop-1", 200, 0.01)
-                counts.serve("shop", section_bit(b"GET", path.encode()))
+                counts.count_sections("shop", section_bit(b"GET", path.encode()))
             for path in failed:
                 counts.count("shop", "", status, 0.0, answered=False)
-                counts.fail("shop", reason)
+                counts.count_error("shop", reason)
                 request = (reason, "id", self.now, 0.0, "client", "GET", "shop.test", path, status)
-                counts.wrong.append(WrongRequest(*request, "shop", "", "", "", 0))
+                counts.failed_requests.append(FailedRequest(*request, "shop", "", "", "", 0))
             self.now += 5
             self.traffic.add(counts, self.now)
-            list(self.traffic.faults(self.now, lambda _: 600, lambda _: False))
+            list(self.traffic.findings(self.now, lambda _: 600, lambda _: False))
             self.watch.add(counts, (), self.now)
-            problems = list(judge(self.watch.faults(self.now, lambda _: "ann"), GATEWAY))
+            problems = list(root_causes(self.watch.faults(self.now, lambda _: "ann"), GATEWAY))
         return problems
 
 
@@ -82,7 +82,7 @@ def test_served_requests_begin_to_fail(shop: Shop, app_id: str, reason: Reason) 
         "Requests to shop started failing after the change in generation 7 by ann: "
         "15 of 45 in the last minute."
     )
-    assert f"{ANSWERS[reason].status} {reason}" in problem.effect
+    assert f"{ERROR_SPECS[reason].status} {reason}" in problem.effect
 
 
 def test_a_scanner_neither_raises_nor_hides_an_alarm(shop: Shop) -> None:
@@ -106,7 +106,7 @@ def test_removing_a_rarely_used_route_is_no_problem(shop: Shop) -> None:
     assert shop.send(["/api/1"] * 50, ["/old"] * 4, seconds=60) == []
 
 
-def test_errors_that_were_there_before(shop: Shop) -> None:
+def test_preexisting_errors_are_not_a_regression(shop: Shop) -> None:
     shop.send(["/api/1"] * 20, ["/api/1"] * 10, Reason.UNAUTHORIZED, seconds=60)
     shop.change_rules(7)
     assert shop.send(["/api/1"] * 20, ["/api/1"] * 15, Reason.UNAUTHORIZED, seconds=60) == []
@@ -142,10 +142,10 @@ def test_only_an_outage_is_reported_indefinitely(shop: Shop, served: int, lasts:
 
 def test_an_app_record_explains_only_the_errors_of_its_changed_fields() -> None:
     key = app_key("shop")
-    before, _ = Desired().after({key: App("shop")})
+    before, _ = ConfigState().with_change({key: App("shop")})
 
     def change(app: App) -> AppChange | None:
-        return app_change(key, before, before.after({key: app})[0], 7)
+        return app_change(key, before, before.with_change({key: app})[0], 7)
 
     assert change(App("shop", labels=(("team", "a"),), hostnames=("new.example",))) is None
     assert change(App("shop", limit=5)) == AppChange("shop", 7, frozenset({"rate_limited"}))
@@ -173,6 +173,6 @@ def test_only_catalog_changes_that_can_reject_calls_are_suspected(
     """A caller that uses up its budget just after a new price was set is not a regression."""
     key = app_key("acme")
     catalog = {"protocol": "llm", "catalog": {"models": {"qwen": [_GPU]}}}
-    before, _ = Desired().after({key: App("acme", terms=read_terms(catalog))})
-    after, _ = before.after({key: App("acme", terms=read_terms(catalog | fields))})
+    before, _ = ConfigState().with_change({key: App("acme", access=read_access_policy(catalog))})
+    after, _ = before.with_change({key: App("acme", access=read_access_policy(catalog | fields))})
     assert (app_change(key, before, after, 7) is not None) is suspected

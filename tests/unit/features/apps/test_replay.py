@@ -15,8 +15,8 @@ from tests.support.rule_strategies import REQUESTS, ROUTES
 
 
 @given(ROUTES, REQUESTS)
-def test_the_real_route_is_among_those_told(
-    routes: list[dict[str, Any]], asked: dict[str, Any]
+def test_actual_route_is_among_the_candidates(
+    routes: list[dict[str, Any]], request: dict[str, Any]
 ) -> None:
     """15.8: logs omit headers and queries, so several routes may match."""
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
@@ -24,28 +24,28 @@ def test_the_real_route_is_among_those_told(
         table = RouteTable("shop", read({"routes": named}))
     except RulesRefused:
         return  # the same match twice
-    path, mark, _ = asked["target"].partition("?")
+    path, separator, _ = request["target"].partition("?")
     line = {
-        "method": asked["method"],
-        "hostname": asked["host"],
-        "uri": path + mark,
+        "method": request["method"],
+        "hostname": request["host"],
+        "uri": path + separator,
         "user_agent": None,
     }
     found = table.find(
-        asked["method"].encode(),
-        asked["host"].encode(),
+        request["method"].encode(),
+        request["host"].encode(),
         b"",
-        asked["target"].encode(),
-        [f"{name}: {value}".encode() for name, value in asked["headers"].items()],
+        request["target"].encode(),
+        [f"{name}: {value}".encode() for name, value in request["headers"].items()],
     )
-    real = found.route.name if isinstance(found, FoundRoute) else found.reason.value
-    told = outcomes(table, line)
-    assert real in told or real == Reason.ROUTE_METHOD_NOT_ALLOWED
-    if not asked["headers"] and not mark:
-        assert told[-1] == real
+    actual = found.route.name if isinstance(found, FoundRoute) else found.reason.value
+    candidates = outcomes(table, line)
+    assert actual in candidates or actual == Reason.ROUTE_METHOD_NOT_ALLOWED
+    if not request["headers"] and not separator:
+        assert candidates[-1] == actual
 
 
-def test_what_was_refused_before_its_route_is_left_out() -> None:
+def test_requests_rejected_before_routing_are_skipped() -> None:
     """15.8: such a request would be rejected again."""
     assert past_outcome({"route": None, "reason": "rate_limited"}) is None
     assert past_outcome({"route": None, "reason": "no_route"}) == "no_route"

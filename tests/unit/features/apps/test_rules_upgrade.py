@@ -12,20 +12,20 @@ from smartgw.features.rollouts.records import RolloutPiece, rollout_in
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import RulesRefused
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.kinds import decode
 from tests.support.paths import DATA_DIR
 
 
 @pytest.fixture
-def state() -> Desired:
+def state() -> ConfigState:
     """The shared state with records that a version before the rename wrote."""
     lines = (DATA_DIR / "records_former_names.txt").read_text("utf-8").splitlines()
     values = dict(line.split(" ", 1) for line in lines)
-    return Desired().after({key: decode(key, value.encode()) for key, value in values.items()})[0]
+    return ConfigState().with_change({key: decode(key, value.encode()) for key, value in values.items()})[0]
 
 
-def test_stored_rules_are_read_with_the_current_names(state: Desired) -> None:
+def test_stored_rules_are_read_with_the_current_names(state: ConfigState) -> None:
     document = json.loads(get_rules(state, "shop") or b"")
     assert document["plugins"] == [
         {"ip_filter": {"deny": ["192.0.2.0/24"]}},
@@ -44,7 +44,7 @@ def test_stored_rules_are_read_with_the_current_names(state: Desired) -> None:
     assert len(app_rules.read(document).routes) == 1
 
 
-def test_new_rules_with_former_names_are_rejected(state: Desired) -> None:
+def test_new_rules_with_former_names_are_rejected(state: ConfigState) -> None:
     head = state.get("rules.73686f70", RulesHead)
     assert head is not None
     with pytest.raises(RulesRefused) as rejected:
@@ -71,13 +71,13 @@ def test_malformed_rules_are_left_unchanged(document: bytes) -> None:
     assert upgrade_rules(document) == document
 
 
-def test_a_tenant_keeps_its_allowed_plugins(state: Desired) -> None:
+def test_a_tenant_keeps_its_allowed_plugins(state: ConfigState) -> None:
     tenant = state.get("tenants.acme", Tenant)
     assert tenant is not None
     assert tenant.plugins == ("headers", "ip_filter", "rate_limit")
 
 
-def test_a_rollout_keeps_its_strategy_and_its_stored_form(state: Desired) -> None:
+def test_a_rollout_keeps_its_strategy_and_its_stored_form(state: ConfigState) -> None:
     rollout = rollout_in(state, "r-1")
     stored = state.get("rollouts.r-1.0", RolloutPiece)
     assert rollout is not None

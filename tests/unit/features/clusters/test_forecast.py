@@ -12,7 +12,7 @@ IDS = st.lists(st.sampled_from([f"c{n}" for n in range(9)]), min_size=1, unique=
 
 
 @given(IDS, IDS)
-def test_the_share_is_that_of_many_apps(before: list[str], after: list[str]) -> None:
+def test_forecast_matches_a_count_of_many_apps(before: list[str], after: list[str]) -> None:
     """4.1: forecast matches a count of many apps."""
     apps = [f"app-{number}" for number in range(2000)]
     moving = moves(apps, before, after)
@@ -23,7 +23,7 @@ def test_the_share_is_that_of_many_apps(before: list[str], after: list[str]) -> 
         assert move.next_owner == owner(move.app_id, after)
 
 
-def test_a_change_of_the_number_moves_most() -> None:
+def test_changing_the_cluster_count_moves_most_apps() -> None:
     """4.1: adding a fourth cluster moves three quarters of the apps."""
     assert share(["c1", "c2", "c3"], ["c1", "c2", "c3", "c4"]) == 0.75
     assert share(["c2", "c1"], ["c1", "c2"]) == 0
@@ -31,7 +31,7 @@ def test_a_change_of_the_number_moves_most() -> None:
     assert share([f"a{n}" for n in range(256)], [f"b{n}" for n in range(255)]) == 1
 
 
-def test_what_stays_is_not_named() -> None:
+def test_only_moved_apps_are_listed() -> None:
     """4.1: the known apps that would move are listed in order."""
     clusters = ["c1", "c2", "c3"]
     assert moves(["shop", "blog", "a"], clusters, [*clusters, "c4"]) == [

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.dns.records import (
-    MOST_CONTENT,
+    MAX_PART_BYTES,
     ZoneHead,
     ZonePart,
     changed_zones,
@@ -16,16 +16,16 @@ from smartgw.features.dns.records import (
     origin_of_key,
     part_name,
 )
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
-from smartgw.state.kinds import MAX_BYTES, VERSION, Unreadable, decode, encode, key_of
-from smartgw_dns.zones.zone_storage import MOST_PLACES
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.kinds import MAX_BYTES, VERSION, UnreadableRecord, decode, encode, key_of
+from smartgw_dns.zones.zone_storage import MAX_SHARDS
 from tests.support.dns.zones import wire
 
 ORIGIN = wire("shop.example.")
 NAMES = st.binary(min_size=10, max_size=10).map(part_name)
 LABELS = st.binary(min_size=1, max_size=20).map(lambda label: bytes((len(label),)) + label.lower())
 ORIGINS = st.lists(LABELS, max_size=6).map(lambda labels: b"".join(labels) + b"\0")
-PLACES = st.integers(0, 3).flatmap(
+CHUNK_LISTS = st.integers(0, 3).flatmap(
     lambda power: st.lists(NAMES, max_size=20, unique=True).map(
         lambda names: tuple(tuple(names[at :: 1 << power]) for at in range(1 << power))
     )
@@ -38,29 +38,29 @@ HEADS = st.builds(
     COUNTS,
     COUNTS,
     st.binary(max_size=200),
-    st.just(()) | PLACES,
+    st.just(()) | CHUNK_LISTS,
 )
 PARTS = st.builds(ZonePart, ORIGINS, NAMES, st.binary(max_size=200))
 
 
 @given(HEADS | PARTS)
-def test_what_is_stored_of_a_zone_is_read_as_it_was(record: ZoneHead | ZonePart) -> None:
+def test_zone_records_round_trip(record: ZoneHead | ZonePart) -> None:
     """7.5: every gateway decodes a record the same way."""
     assert decode(key_of(record), encode(record)) == record
 
 
-def test_the_largest_that_there_can_be_fit_into_a_value_of_the_bus() -> None:
+def test_largest_records_fit_in_a_nats_value() -> None:
     """8.6: largest records fit in a NATS value."""
-    longest = wire_of_longest()
-    names = [part_name(number.to_bytes(10, "big")) for number in range(MOST_PLACES)]
+    longest = longest_name()
+    names = [part_name(number.to_bytes(10, "big")) for number in range(MAX_SHARDS)]
     head = ZoneHead(longest, 1, 1, 1, bytes(600), tuple((name,) for name in names))
-    part = ZonePart(longest, names[0], bytes(MOST_CONTENT))
+    part = ZonePart(longest, names[0], bytes(MAX_PART_BYTES))
     for record in (head, part):
         assert len(encode(record)) <= MAX_BYTES
         assert decode(key_of(record), encode(record)) == record
 
 
-def wire_of_longest() -> bytes:
+def longest_name() -> bytes:
     """Return a 255-octet name in which every octet needs escaping."""
     labels = [bytes([63]) + b"\x01" * 63] * 3 + [bytes([61]) + b"\x02" * 61]
     return b"".join(labels) + b"\0"
@@ -96,48 +96,48 @@ def test_zones_are_listed_by_name() -> None:
     ],
     ids=str,
 )
-def test_a_record_of_another_form_is_left_as_it_is(change: dict[str, Any]) -> None:
+def test_unknown_record_format_is_unreadable(change: dict[str, Any]) -> None:
     """7.5: a record from another version is never partially served."""
     head = ZoneHead(ORIGIN, 1, 2, 3, b"abc")
     value = {**json.loads(encode(head)), **change}
-    with pytest.raises(Unreadable) as raised:
+    with pytest.raises(UnreadableRecord) as raised:
         decode(head_key(ORIGIN), json.dumps(value).encode())
     assert raised.value.newer == (change == {"v": VERSION + 1})
 
 
-def test_what_is_written_of_a_zone_is_told_as_a_change_of_it() -> None:
+def test_zone_write_is_reported_as_a_zone_change() -> None:
     """8.4: heads and parts notify only the DNS server."""
     part = ZonePart(ORIGIN, part_name(bytes(10)), b"abc")
     head = ZoneHead(ORIGIN, 1, 2, 3, b"abc", ((part.name,),))
-    draft = Draft(Desired())
-    draft.take(KeyValueEntry(key_of(part), encode(part), 1, 1.0))
-    desired, difference = draft.done(1, "b")
+    draft = Draft(ConfigState())
+    draft.apply_entry(KeyValueEntry(key_of(part), encode(part), 1, 1.0))
+    state, difference = draft.build(1, "b")
     assert difference.changed.keys() == {"zoneparts", "origins"}
     assert changed_zones(difference) == {ORIGIN}
-    draft = Draft(desired)
-    draft.take(KeyValueEntry(key_of(head), encode(head), 2, 1.0))
-    desired, difference = draft.done(2, "b")
+    draft = Draft(state)
+    draft.apply_entry(KeyValueEntry(key_of(head), encode(head), 2, 1.0))
+    state, difference = draft.build(2, "b")
     assert bool(difference)
-    assert list(desired.all_of(ZoneHead)) == [head]
-    assert changed_zones(desired.whole()) == {ORIGIN}
+    assert list(state.all_of(ZoneHead)) == [head]
+    assert changed_zones(state.full_diff()) == {ORIGIN}
 
 
 @pytest.mark.parametrize("origin", [ORIGIN, b"\x00", wire("a\\.b.example."), wire("EXAMPLE.")])
-def test_a_zone_that_cannot_be_read_is_told_by_its_key(origin: bytes) -> None:
+def test_unreadable_zone_is_reported_by_key(origin: bytes) -> None:
     """8.4: the DNS server is notified when a record is corrupt or deleted."""
     origin = origin.lower()
-    draft = Draft(Desired())
-    draft.take(KeyValueEntry(head_key(origin), b"{}", 1, 1.0))
-    desired, difference = draft.done(1, "b")
-    assert changed_zones(difference) == changed_zones(desired.whole()) == {origin}
-    draft = Draft(desired)
-    draft.take(KeyValueEntry(head_key(origin), None, 2, 1.0))
-    assert changed_zones(draft.done(2, "b")[1]) == {origin}
+    draft = Draft(ConfigState())
+    draft.apply_entry(KeyValueEntry(head_key(origin), b"{}", 1, 1.0))
+    state, difference = draft.build(1, "b")
+    assert changed_zones(difference) == changed_zones(state.full_diff()) == {origin}
+    draft = Draft(state)
+    draft.apply_entry(KeyValueEntry(head_key(origin), None, 2, 1.0))
+    assert changed_zones(draft.build(2, "b")[1]) == {origin}
 
 
 @pytest.mark.parametrize(
     "key", ["zones.x", "zones.!", "zones.", "zones", "apps.00", "zones.é", "a"]
 )
-def test_keys_of_no_zone(key: str) -> None:
+def test_invalid_keys_match_no_zone(key: str) -> None:
     """10.3: invalid keys match no zone."""
     assert origin_of_key(key) is None

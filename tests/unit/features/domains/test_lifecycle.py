@@ -7,18 +7,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.domains import lifecycle
-from smartgw.features.domains.lifecycle import DAY, EXPIRES, ClaimState, Life
+from smartgw.features.domains.lifecycle import DAY, GRACE_SECONDS, ClaimState, ClaimLifecycle
 from smartgw.features.domains.proofs import DomainProof, ProofVerdict
 
 APPS = ("one", "two", "three")
 
 
 @dataclass
-class World:
+class DomainModel:
     """Models one domain, the apps that claim it and the records in its DNS."""
 
     now: float = 0.0
-    claims: dict[str, Life] = field(default_factory=dict)
+    claims: dict[str, ClaimLifecycle] = field(default_factory=dict)
     records: set[str] = field(default_factory=set)
     silent: bool = False
     seen: dict[str, float] = field(default_factory=dict)
@@ -42,33 +42,33 @@ class World:
         self.missed.setdefault(app, self.now)
         return ProofVerdict.GONE
 
-    def held(self, app: str) -> bool:
+    def is_held_by_other(self, app: str) -> bool:
         """Resolve ownership after `app` proves its claim. Return False if it may take over."""
         other = self.holder
         if other is None or other == app:
             return False
-        if not lifecycle.moves(self.claims[other], self.verdict(other)):
+        if not lifecycle.should_move(self.claims[other], self.verdict(other)):
             return True
         self.claims[other] = lifecycle.release(self.claims[other], self.now)
         return False
 
-    def ask(self, app: str, mapped: bool) -> None:
+    def add_claim(self, app: str, mapped: bool) -> None:
         """Claim the domain for an app, as the API does."""
         claim = self.claims.get(app)
         proven = claim is not None and claim.state is ClaimState.PROVEN and mapped
-        held = proven and self.held(app)
-        self.claims[app] = lifecycle.ask(
+        held = proven and self.is_held_by_other(app)
+        self.claims[app] = lifecycle.request(
             claim, self.now, f"{app}-{self.now}", mapped=mapped, held=held
         )
 
-    def look(self, app: str) -> None:
+    def check_claim(self, app: str) -> None:
         """Check the claim of an app."""
         claim = self.claims.get(app)
-        if claim is None or claim.state in lifecycle.OVER:
+        if claim is None or claim.state in lifecycle.ENDED_STATES:
             return
         verdict = self.verdict(app)
-        held = verdict is ProofVerdict.PROVEN and claim.mapped and self.held(app)
-        after = lifecycle.look(claim, self.now, verdict, proof=DomainProof.TXT, held=held)
+        held = verdict is ProofVerdict.PROVEN and claim.mapped and self.is_held_by_other(app)
+        after = lifecycle.apply_check(claim, self.now, verdict, proof=DomainProof.TXT, held=held)
         if after is None:
             del self.claims[app]
         else:
@@ -78,12 +78,12 @@ class World:
         """Advance the clock, running each check when it is due."""
         end = self.now + seconds
         while True:
-            due = [(c.next_look, a) for a, c in self.claims.items() if c.next_look is not None]
+            due = [(c.next_check, a) for a, c in self.claims.items() if c.next_check is not None]
             at, app = min(due, default=(end, ""))
             if at >= end:
                 break
             self.now = max(self.now, at)
-            self.look(app)
+            self.check_claim(app)
             self.check()
         self.now = end
 
@@ -91,7 +91,7 @@ class World:
         """Assert that every served claim was proven and has not lacked proof for over 7 days."""
         if (app := self.holder) is not None:
             assert app in self.seen
-            assert self.now - self.missed.get(app, self.now) <= EXPIRES + lifecycle.HOUR
+            assert self.now - self.missed.get(app, self.now) <= GRACE_SECONDS + lifecycle.HOUR
 
 
 EVENTS = st.lists(
@@ -105,67 +105,67 @@ EVENTS = st.lists(
 
 
 @given(EVENTS)
-def test_one_app_is_served_and_by_a_proof(events: list[tuple[str, str, float]]) -> None:
+def test_at_most_one_proven_app_is_served(events: list[tuple[str, str, float]]) -> None:
     """7.4, 7.8: in any event order, the only app with the record gets the domain at the
     next check.
     """
-    world = World()
+    model = DomainModel()
     for event, app, seconds in events:
         match event:
             case "map" | "claim":
-                world.ask(app, event == "map")
+                model.add_claim(app, event == "map")
             case "look":
-                world.look(app)
-            case "release" if app in world.claims:
-                world.claims[app] = lifecycle.release(world.claims[app], world.now)
+                model.check_claim(app)
+            case "release" if app in model.claims:
+                model.claims[app] = lifecycle.release(model.claims[app], model.now)
             case "record":
-                world.records ^= {app}
+                model.records ^= {app}
             case "silence":
-                world.silent = not world.silent
+                model.silent = not model.silent
             case "wait":
-                world.pass_time(seconds)
-        world.check()
-    world.silent = False
-    world.records = {APPS[0]}
-    world.ask(APPS[0], True)
-    world.look(APPS[0])
-    assert world.holder == APPS[0]
+                model.pass_time(seconds)
+        model.check()
+    model.silent = False
+    model.records = {APPS[0]}
+    model.add_claim(APPS[0], True)
+    model.check_claim(APPS[0])
+    assert model.holder == APPS[0]
 
 
 @given(st.lists(st.floats(1, 10 * DAY), min_size=1, max_size=20))
-def test_a_silent_dns_moves_nothing(waits: list[float]) -> None:
+def test_dns_outage_changes_nothing(waits: list[float]) -> None:
     """7.6: an active domain stays active for as long as DNS is unreachable."""
-    claim = lifecycle.look(lifecycle.ask(None, 0, "t", mapped=True), 0, ProofVerdict.PROVEN)
+    claim = lifecycle.apply_check(lifecycle.request(None, 0, "t", mapped=True), 0, ProofVerdict.PROVEN)
     now = 0.0
     for wait in waits:
         now += wait
         assert claim is not None
-        claim = lifecycle.look(claim, now, ProofVerdict.UNCLEAR)
+        claim = lifecycle.apply_check(claim, now, ProofVerdict.UNCLEAR)
     assert claim is not None
     assert claim.state is ClaimState.ACTIVE
 
 
-@given(st.sampled_from([s for s in ClaimState if s not in lifecycle.OVER]), st.floats(0, 40 * DAY))
-def test_a_restart_keeps_the_row_of_looks(state: ClaimState, later: float) -> None:
+@given(st.sampled_from([s for s in ClaimState if s not in lifecycle.ENDED_STATES]), st.floats(0, 40 * DAY))
+def test_restart_keeps_the_check_schedule(state: ClaimState, later: float) -> None:
     """7.4: the schedule is rebuilt, with the next check within the maximum delay."""
-    claim = Life(state, True, 1_000.0, None, "t")
-    due = lifecycle.resume(claim, 1_000.0 + later).next_look
+    claim = ClaimLifecycle(state, True, 1_000.0, None, "t")
+    due = lifecycle.resume(claim, 1_000.0 + later).next_check
     assert due is not None
     assert due - (1_000.0 + later) <= DAY
-    assert due >= 1_000.0 + later - lifecycle.LONGEST_WAIT
+    assert due >= 1_000.0 + later - lifecycle.MAX_BACKOFF_SECONDS
 
 
 def test_a_claim_of_any_age_is_soon_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
     """7.4: resuming blocks traffic, so it must be fast for any stored timestamp."""
-    pause, asked = lifecycle._pause, list[int]()
+    pause, calls = lifecycle._backoff, list[int]()
 
-    def counted(looks: int) -> float:
-        asked.append(looks)
-        return pause(looks)
+    def counting_pause(checks: int) -> float:
+        calls.append(checks)
+        return pause(checks)
 
-    monkeypatch.setattr(lifecycle, "_pause", counted)
+    monkeypatch.setattr(lifecycle, "_backoff", counting_pause)
     now = 1.8e9
-    due = lifecycle.resume(Life(ClaimState.PENDING, True, 0.0, None, "t"), now).next_look
+    due = lifecycle.resume(ClaimLifecycle(ClaimState.PENDING, True, 0.0, None, "t"), now).next_check
     assert due is not None
-    assert now - lifecycle.LONGEST_WAIT <= due <= now
-    assert len(asked) < 30
+    assert now - lifecycle.MAX_BACKOFF_SECONDS <= due <= now
+    assert len(calls) < 30

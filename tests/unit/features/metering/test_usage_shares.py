@@ -6,8 +6,8 @@ from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
 from smartgw.features.metering import usage
 from smartgw.features.metering.usage import UsageBook, UsageKey
 from smartgw.proxy.access_log import AccessLog
-from smartgw.proxy.log_line import count, entry_of
-from smartgw.proxy.worker.channel import Frames, Report, encode
+from smartgw.proxy.log_line import count, build_log_entry
+from smartgw.proxy.worker.channel import FrameDecoder, Report, encode
 from tests.support.access_log import entry
 from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of
 
@@ -25,14 +25,14 @@ async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
     for worker in range(2):
         counts = TrafficCounts(tenants={"flood": "noisy"})
         for number in range(2 * MAX_KEYS):
-            counts.call(
+            counts.count_call(
                 ("flood", f"{worker}-{number}", 200 + number % 100, False, ""),
                 [1, 7, 0, 0, 0, 0, 0],
             )
             counts.count("flood", f"host{number}", 200, 0.1)
         if worker:
-            count([entry_of(exchange, 0.1, "c1")], counts, {})
-        (report,) = Frames().feed(encode(Report({}, counts)))
+            count([build_log_entry(exchange, 0.1, "c1")], counts, {})
+        (report,) = FrameDecoder().feed(encode(Report({}, counts)))
         assert isinstance(report, Report)
         total.add(report.traffic)
     ledger = UsageBook()

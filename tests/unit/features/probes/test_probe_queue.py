@@ -1,10 +1,10 @@
 """Tests that tenants share the probe queue fairly (contract 16.18)."""
 
-from smartgw.features.probes.service import Probed, ProbeQueue
+from smartgw.features.probes.service import ProbeState, ProbeQueue
 
 
 def add(queue: ProbeQueue, name: str, tenant: str, due: float) -> None:
-    queue.add(name, tenant, Probed({"hostname": name}, due, pause=5))
+    queue.add(name, tenant, ProbeState({"hostname": name}, due, pause=5))
 
 
 def test_a_tenant_with_many_hostnames_evicts_only_its_own() -> None:

@@ -11,12 +11,12 @@ from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
 from smartgw.control.health.traffic_history import TrafficHistory
 from smartgw.features.rollouts.data.traffic import MISROUTED
-from smartgw.features.rollouts.machine import ACTS, ActRefused, RolloutMachine, planned
+from smartgw.features.rollouts.machine import ROLLOUT_ACTIONS, ActionRejected, RolloutMachine, initial_progress
 from smartgw.features.rollouts.records import Rollout
-from smartgw.features.rollouts.reports import Hearing
+from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.strategy import Strategy
 from smartgw.state.kinds import decode, encode, key_of
-from tests.support.cases.rollouts import ANSWERS, callers, happen, rollouts
+from tests.support.cases.rollouts import ANSWERS, callers, apply_event, rollouts
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "bundles"
@@ -33,20 +33,20 @@ def test_the_cases() -> None:
 @given(
     st.sampled_from(["immediate", "staged", "canary"]),
     st.integers(0, 2),
-    st.lists(st.tuples(st.sampled_from([*ACTS, *ANSWERS, "ack", "ack"]), st.sampled_from(NAMES))),
+    st.lists(st.tuples(st.sampled_from([*ROLLOUT_ACTIONS, *ANSWERS, "ack", "ack"]), st.sampled_from(NAMES))),
 )
 def test_any_order_of_events(name: Any, most: int, events: list[tuple[str, str]]) -> None:
     """16.12, 16.14: final states are final, shares change only between steps, and completion covers
     all.
     """
     strategy = Strategy(strategy=name, max_failures=most)
-    before = planned("r-1", strategy, NAMES, 1, 0)
+    before = initial_progress("r-1", strategy, NAMES, 1, 0)
     for number, (event, gateway) in enumerate([("start", ""), *events]):
         machine = RolloutMachine(strategy, before, before.generation, 10 * number)
-        happen(machine, {"event": event, "gateway": gateway}, "author")
+        apply_event(machine, {"event": event, "gateway": gateway}, "author")
         after = machine.progress
-        assert after == before or not before.state.over
-        assert after.state.undone or not before.state.undone
+        assert after == before or not before.state.is_terminal
+        assert after.state.is_reverted or not before.state.is_reverted
         assert after.step > before.step or all(after.share(n) == before.share(n) for n in NAMES)
         if after.state == "complete":
             assert {(after.share(n), after.members[n].answer.value) for n in NAMES} == {
@@ -58,7 +58,7 @@ def test_any_order_of_events(name: Any, most: int, events: list[tuple[str, str]]
 def test_a_thousand_gateways_fit_into_the_head() -> None:
     """16.10."""
     strategy, names = Strategy(strategy="staged"), [f"eu/gw-{n**7:x}" for n in range(1000)]
-    progress = planned("r-1", strategy, names, 1, 0)
+    progress = initial_progress("r-1", strategy, names, 1, 0)
     piece = Rollout(id="r-1", created=0, strategy=strategy, progress=progress).piece()
     assert decode(key_of(piece), encode(piece)) == piece
 
@@ -68,10 +68,10 @@ class Led:
 
     def __init__(self, **settings: object) -> None:
         strategy = Strategy.model_validate({"waves": [{"gateways": ["c/b"]}], **settings})
-        machine = RolloutMachine(strategy, planned("r-1", strategy, NAMES, 1, 0), 1, 0)
-        machine.act("start", "me", "me")
+        machine = RolloutMachine(strategy, initial_progress("r-1", strategy, NAMES, 1, 0), 1, 0)
+        machine.perform("start", "me", "me")
         self.rollout = Rollout(id="r-1", created=0, strategy=strategy, progress=machine.progress)
-        self.hearing = Hearing("c/a", 0)
+        self.hearing = ReportTracker("c/a", 0)
         assert self.at(0, "abc") == "paused"
 
     def at(self, now: float, speakers: str, *, leaving: bool = False, **said: Any) -> str:
@@ -88,9 +88,9 @@ class Led:
                 problems=(),
                 rollouts=(answer,),
             )
-            self.hearing.take(report, now)
+            self.hearing.record(report, now)
         machine = RolloutMachine(rollout.strategy, rollout.progress, 1, now)
-        self.hearing.tell(machine, rollout, now)
+        self.hearing.feed_events(machine, rollout, now)
         self.rollout = rollout.model_copy(update={"progress": machine.progress})
         return machine.progress.state.value
 
@@ -112,7 +112,7 @@ def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
     led = Led(promote_after=30)
     if aborted:
         machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 10)
-        machine.act("abort", "me", "me")
+        machine.perform("abort", "me", "me")
         led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
     for now in (30, 31):
         led.at(now, "abc", new=(200, 0))
@@ -150,7 +150,7 @@ def test_a_killed_gateway_can_be_removed() -> None:
     """16.11: a removed gateway is ignored until it returns."""
     led = Led(ack_timeout=20)
     machine = RolloutMachine(led.rollout.strategy, led.rollout.progress, 1, 20)
-    with pytest.raises(ActRefused, match="not been silent"):
+    with pytest.raises(ActionRejected, match="not been silent"):
         led.hearing.remove(machine, led.rollout, "c/c", 19)
     led.hearing.remove(machine, led.rollout, "c/c", 20)
     led.rollout = led.rollout.model_copy(update={"progress": machine.progress})
@@ -174,10 +174,10 @@ def test_the_time_before_stands_for_the_old_rules() -> None:
         step.count("blog", "host", status, 0.1)
     for status, why in ((404, Reason.NO_ROUTE), (401, Reason.UNAUTHORIZED)):
         step.count("shop", "", status, 0.1, answered=False)
-        step.fail("shop", why)
+        step.count_error("shop", why)
     for _ in range(70):
         list(history.add(step, 0, 0))
-    before = history.wrong({"shop"}, 60, MISROUTED)
+    before = history.failure_counts({"shop"}, 60, MISROUTED)
     assert before == (240, 120)
     assert Led().at(1, "b", new=(200, 100), before=before) == "paused"
     assert Led().at(1, "b", new=(200, 100), old=(200, 0), before=before) == "rolling_back"

@@ -10,19 +10,19 @@ from aiohttp.test_utils import make_mocked_request
 from smartgw.base.os import descriptors
 from smartgw.base.rights import ServiceRights
 from smartgw.control.api.operations import Admission, Operation
-from smartgw.control.api.resources import first_rows
+from smartgw.control.api.resources import top_rows
 from smartgw.control.api.responses import ApiError
 from smartgw.features.apps.records import register
 from smartgw.features.domains.api import Domains
 from smartgw.features.keys import api as keys
 from smartgw.features.remote.api import BundlesApi
-from smartgw.features.remote.records import GatewayApart
+from smartgw.features.remote.records import RemoteGateway
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.kinds import Record, key_of
-from tests.support.api.fakes import FakeGateway, api_of
+from tests.support.api.fakes import FakeGateway, make_fake_api
 
 PUT_DOMAIN = Domains.operations["put_domain"]
 POLL = BundlesApi.operations["poll_bundle"]
@@ -32,12 +32,12 @@ CLAIM = "/api/v3/apps/{}/domains/www.example.org"
 
 
 def store_with(*records: Record) -> Any:
-    desired, _ = Desired().after({key_of(record): record for record in records})
+    desired, _ = ConfigState().with_change({key_of(record): record for record in records})
     return Mock(desired=desired, delete=AsyncMock())
 
 
 def admission_with(*records: Record) -> Admission:
-    return api_of(FakeGateway(durable=store_with(*records)))[0].admission
+    return make_fake_api(FakeGateway(store=store_with(*records)))[0].admission
 
 
 async def admitted(
@@ -76,10 +76,10 @@ async def test_sessions_have_an_account_for_each_tenant() -> None:
 
 
 async def test_long_polls_leave_connections_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(descriptors, "auxiliary", lambda: 200)
+    monkeypatch.setattr(descriptors, "auxiliary_file_limit", lambda: 200)
     tenants = {"edge-1": "acme", "edge-2": "acme", "edge-3": "beta", "edge-4": "default"}
     admission = admission_with(
-        *(GatewayApart(name, (one,), "0" * 64) for name, one in tenants.items())
+        *(RemoteGateway(name, (one,), "0" * 64) for name, one in tenants.items())
     )
     async with AsyncExitStack() as held:
         polls = [
@@ -94,11 +94,11 @@ async def test_long_polls_leave_connections_for_others(monkeypatch: pytest.Monke
 async def test_key_writes_scan_again_only_while_old_keys_remain(
     monkeypatch: pytest.MonkeyPatch, expired: int, scans: int
 ) -> None:
-    scan = AsyncMock(side_effect=first_rows)
-    monkeypatch.setattr(keys, "first_rows", scan)
+    scan = AsyncMock(side_effect=top_rows)
+    monkeypatch.setattr(keys, "top_rows", scan)
     store = store_with(*(ApiKey(f"{n:012}", "0" * 64, ("*",), revoked=1.0) for n in range(expired)))
     api = keys.KeysApi(lambda: store, Mock())
     for _ in range(5):
-        await api._forget()
+        await api._purge_revoked()
     assert scan.await_count == scans
     assert store.delete.await_count == min(expired, 20) * scans

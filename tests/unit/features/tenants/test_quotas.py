@@ -11,28 +11,28 @@ from typing import Any
 import pytest
 
 from smartgw.base.os import descriptors
-from smartgw.base.rights import UNBOUNDED, ServiceRights
+from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
 from smartgw.base.secrets import Secret
-from smartgw.base.vault import Vault
+from smartgw.base.vault import Encryptor
 from smartgw.control.api.responses import ApiError
 from smartgw.features.apps.records import RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.remote.records import GatewayApart
+from smartgw.features.remote.records import RemoteGateway
 from smartgw.features.tenants import entitlements as usage
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.entitlements import Entitlements, Ledger, QuotaExceeded
 from smartgw.features.tenants.quotas import Quota
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused
 from smartgw.state.kinds import Record, decode, encode, key_of
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw_hosts.protocol.identity import Identity
 
 ACME = ServiceRights(frozenset({"acme"}))
-VAULT = Vault([Identity.from_seed(bytes(32))])
+VAULT = Encryptor([Identity.from_seed(bytes(32))])
 
 
 def app(app_id: str = "shop", tenant: str | None = "acme", **fields: Any) -> Record:
@@ -85,14 +85,14 @@ def exceeded(
     pending: list[Record] | None = None,
 ) -> str | None:
     """Return the quota that a change exceeds."""
-    desired = Desired().after(keyed(before))[0]
+    desired = ConfigState().with_change(keyed(before))[0]
     entitlements = Entitlements(pending=lambda *_: [keyed(pending or [])])
     context = copy_context()
     context.run(AUTHORSHIP.set, Authorship("ann", "request", "c1/gateway", rights=rights))
     try:
         context.run(entitlements.check, desired, keyed(change))
     except QuotaExceeded as error:
-        return str(error.more["quota"])
+        return str(error.extra_fields["quota"])
     return None
 
 
@@ -110,7 +110,7 @@ CASES: dict[str, tuple[list[Record], list[Record], str | None]] = {
     "secrets": ([tenant(secrets=1), secret(1)], [secret(1, name="t")], "secrets"),
     "remote gateways": (
         [tenant(remote_gateways=0)],
-        [GatewayApart("edge", ("acme",), "0" * 64)],
+        [RemoteGateway("edge", ("acme",), "0" * 64)],
         "remote_gateways",
     ),
     "stored bytes": ([tenant(stored_bytes=500)], [secret(500)], "stored_bytes"),
@@ -157,10 +157,10 @@ def test_quotas(name: str) -> None:
 
 
 def test_which_quotas_apply_to_the_operator() -> None:
-    assert exceeded([app(tenant=None)], [checked(500)], UNBOUNDED) is None
-    assert exceeded(KEYS, [key(1_000)], UNBOUNDED) is None
-    assert exceeded([tenant(api_keys=0)], [key(1)], UNBOUNDED) == "api_keys"
-    assert exceeded([app(tenant=None), checked(500)], [app()], UNBOUNDED) == "checked_urls"
+    assert exceeded([app(tenant=None)], [checked(500)], UNRESTRICTED_RIGHTS) is None
+    assert exceeded(KEYS, [key(1_000)], UNRESTRICTED_RIGHTS) is None
+    assert exceeded([tenant(api_keys=0)], [key(1)], UNRESTRICTED_RIGHTS) == "api_keys"
+    assert exceeded([app(tenant=None), checked(500)], [app()], UNRESTRICTED_RIGHTS) == "checked_urls"
     confined = ServiceRights(frozenset({"default"}))
     assert exceeded([app(tenant=None)], [checked(500)], confined) == "checked_urls"
 
@@ -178,7 +178,7 @@ def test_rollouts_reserve_what_they_add_and_free_nothing() -> None:
 def test_the_incremental_account_equals_a_fresh_one() -> None:
     rng = random.Random(1)
     ledger = Ledger()
-    desired = Desired()
+    desired = ConfigState()
     tenants = ("acme", "other", "default")
     for _ in range(300):
         app_id = rng.choice("abc")
@@ -194,14 +194,14 @@ def test_the_incremental_account_equals_a_fresh_one() -> None:
                 domain(f"{size}.example", app_id),
             ]
         )
-        desired = desired.after({key_of(record): record if rng.random() < 0.8 else None})[0]
+        desired = desired.with_change({key_of(record): record if rng.random() < 0.8 else None})[0]
         name = rng.choice(tenants)
         assert ledger.usage(desired, name) == Ledger().usage(desired, name)
 
 
 def test_a_write_measures_only_what_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     ledger = Ledger()
-    desired = Desired().after(keyed(KEYS))[0]
+    desired = ConfigState().with_change(keyed(KEYS))[0]
     ledger.usage(desired, "acme")
     measured: list[Record] = []
 
@@ -210,7 +210,7 @@ def test_a_write_measures_only_what_changed(monkeypatch: pytest.MonkeyPatch) -> 
         return encode(record)
 
     monkeypatch.setattr(usage, "encode", counting)
-    assert ledger.usage(desired.after(keyed([app()]))[0], "acme")[Quota.APPS] == 1
+    assert ledger.usage(desired.with_change(keyed([app()]))[0], "acme")[Quota.APPS] == 1
     assert measured == [app()]
 
 
@@ -228,7 +228,7 @@ def test_tenant_records_with_and_without_quotas() -> None:
 
 
 def test_tenants_leave_connections_for_the_operator(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(descriptors, "auxiliary", lambda: 200)
+    monkeypatch.setattr(descriptors, "auxiliary_file_limit", lambda: 200)
     admission = TenantAdmission(lambda: None)
     admitted = [0] * 50
     with ExitStack() as stack:
@@ -250,7 +250,7 @@ def test_tenants_take_turns_and_the_platform_goes_first() -> None:
         resource = asyncio.Lock()
 
         async def work(name: str | None) -> None:
-            async with queue.turn(None if name is None else frozenset({name})), resource:
+            async with queue.admit(None if name is None else frozenset({name})), resource:
                 order.append(name)
                 await asyncio.sleep(0)
 

@@ -8,13 +8,13 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.base.rights import UNBOUNDED, Right, ServiceRights
+from smartgw.base.rights import UNRESTRICTED_RIGHTS, Right, ServiceRights
 from smartgw.base.secrets import Secret
 from smartgw.control.api.operations import Call
-from smartgw.control.api.responses import ApiError, allow, tenant_named
+from smartgw.control.api.responses import ApiError, allow, resolve_tenant
 from smartgw.features.apps.records import PLATFORM, App, RulesHead, app_key, register, rules_key
-from smartgw.features.apps.terms import read_terms
-from smartgw.features.changes.api.apply import authorize, sees_past
+from smartgw.features.apps.terms import read_access_policy
+from smartgw.features.changes.api.apply import authorize, can_access_past_change
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord
 from smartgw.features.domains.lifecycle import ClaimState
@@ -22,11 +22,11 @@ from smartgw.features.domains.records import DomainClaim, domain_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tenants.checks import SelfService
 from smartgw.features.tenants.entitlements import Entitlements
-from smartgw.features.tenants.feature import note_tenants
+from smartgw.features.tenants.feature import record_affected_tenants
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 
 Change = dict[str, Any]
@@ -43,7 +43,7 @@ def app(app_id: str = "shop", tenant: str | None = "acme", **fields: Any) -> Cha
 def catalog(*deployed: str, fallback_on: tuple[int, ...] = (), **fields: Any) -> Change:
     deployments = [{"id": name, "app": name, **fields} for name in deployed]
     document = {"models": {"m": deployments}, "fallback_on": {"m": [*fallback_on]}}
-    return app("chat", terms=read_terms({"catalog": document}))
+    return app("chat", terms=read_access_policy({"catalog": document}))
 
 
 def rules(app_id: str = "shop", **document: Any) -> Change:
@@ -70,8 +70,8 @@ def deleted(change: Change) -> Change:
     return dict.fromkeys(change)
 
 
-def state(records: Change) -> Desired:
-    return Desired().after(records)[0]
+def state(records: Change) -> ConfigState:
+    return ConfigState().with_change(records)[0]
 
 
 def outcome(check: Callable[[], object]) -> str:
@@ -205,7 +205,7 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
 def test_what_only_the_platform_may_change(name: str) -> None:
     before, change, expected = SELF_SERVICE[name]
     assert self_service(before, change) == expected
-    assert self_service(before, change, UNBOUNDED) == OK
+    assert self_service(before, change, UNRESTRICTED_RIGHTS) == OK
 
 
 def test_the_default_tenant_may_register_its_hosted_apps() -> None:
@@ -258,9 +258,9 @@ def test_the_cached_app_count_follows_the_state() -> None:
     entitlements = Entitlements(pending=lambda *_: ())
     desired = state(tenant(apps=2) | app())
     assert outcome(lambda: entitlements.check(desired, app("new"))) == OK
-    desired = desired.after(app("second"))[0]
+    desired = desired.with_change(app("second"))[0]
     assert outcome(lambda: entitlements.check(desired, app("new"))) == "not_entitled"
-    desired = desired.after(deleted(app()))[0]
+    desired = desired.with_change(deleted(app()))[0]
     assert outcome(lambda: entitlements.check(desired, app("new"))) == OK
 
 
@@ -281,7 +281,7 @@ READ_ONLY = ServiceRights(ACME.tenants, frozenset({Right.READ}))
         (READ_ONLY, "acme", "not_allowed"),
         (READ_ONLY, "rival", "unknown_tenant"),
         (ServiceRights(frozenset()), "acme", "unknown_tenant"),
-        (UNBOUNDED, None, OK),
+        (UNRESTRICTED_RIGHTS, None, OK),
     ],
 )
 def test_writing_needs_the_tenant_and_the_right(
@@ -292,13 +292,13 @@ def test_writing_needs_the_tenant_and_the_right(
 
 def test_the_tenant_is_inferred_only_when_it_is_unambiguous() -> None:
     both = ServiceRights(frozenset({"acme", "beta"}))
-    assert tenant_named(ACME, None) == "acme"
-    assert tenant_named(both, "beta") == "beta"
-    assert tenant_named(ServiceRights(frozenset({"acme", "default"})), None) is None
+    assert resolve_tenant(ACME, None) == "acme"
+    assert resolve_tenant(both, "beta") == "beta"
+    assert resolve_tenant(ServiceRights(frozenset({"acme", "default"})), None) is None
     with pytest.raises(ApiError, match="acme, beta"):
-        tenant_named(both, None)
-    assert outcome(lambda: tenant_named(ACME, "rival")) == "unknown_tenant"
-    assert outcome(lambda: tenant_named(ServiceRights(frozenset()), None)) == "unknown_tenant"
+        resolve_tenant(both, None)
+    assert outcome(lambda: resolve_tenant(ACME, "rival")) == "unknown_tenant"
+    assert outcome(lambda: resolve_tenant(ServiceRights(frozenset()), None)) == "unknown_tenant"
 
 
 def call_with(rights: ServiceRights) -> Call:
@@ -331,7 +331,7 @@ def test_a_change_may_touch_only_the_tenants_own_records(
     wanted: Change, expected: str, dry_run: bool
 ) -> None:
     assert authorization_outcome(ChangeDocument(dict(wanted)), ACME, dry_run=dry_run) == expected
-    assert authorization_outcome(ChangeDocument(dict(wanted)), UNBOUNDED, dry_run=dry_run) == OK
+    assert authorization_outcome(ChangeDocument(dict(wanted)), UNRESTRICTED_RIGHTS, dry_run=dry_run) == OK
 
 
 @pytest.mark.parametrize("rights", [READ_ONLY, ServiceRights(may=READ_ONLY.may)])
@@ -343,7 +343,7 @@ def test_a_read_only_token_may_only_do_a_dry_run(rights: ServiceRights) -> None:
 def test_foreign_deletions_are_dropped_and_new_apps_get_the_tokens_tenant() -> None:
     document = ChangeDocument(deleted(THEIRS | rules("theirs") | app()) | app("new", None))
     assert authorization_outcome(document, ACME) == OK
-    assert document.wanted == deleted(app()) | app("new")
+    assert document.contents == deleted(app()) | app("new")
 
 
 @pytest.mark.parametrize(
@@ -366,8 +366,8 @@ async def test_a_past_change_is_visible_only_if_it_was_and_still_is_the_tenants(
 ) -> None:
     # No record is newer than the generation, so the history is never read.
     durable = cast("Any", SimpleNamespace(desired=state(app() | THEIRS)))
-    assert await sees_past(call_with(ACME), [past], durable, generation=100) == visible
-    assert await sees_past(call_with(UNBOUNDED), [past], durable, generation=100)
+    assert await can_access_past_change(call_with(ACME), [past], durable, generation=100) == visible
+    assert await can_access_past_change(call_with(UNRESTRICTED_RIGHTS), [past], durable, generation=100)
 
 
 def test_who_owns_a_record() -> None:
@@ -388,4 +388,4 @@ def test_who_owns_a_record() -> None:
     ],
 )
 def test_a_write_notes_the_tenants_it_affects(change: Change, expected: set[str | None]) -> None:
-    assert as_author(UNBOUNDED, lambda: note_tenants(state(app()), change)).tenants == expected
+    assert as_author(UNRESTRICTED_RIGHTS, lambda: record_affected_tenants(state(app()), change)).tenants == expected

@@ -18,7 +18,7 @@ from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, register
-from smartgw.features.apps.terms import read_terms
+from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import pool_settings
@@ -27,14 +27,14 @@ from smartgw.features.tunnels import service
 from smartgw.features.tunnels.joining import HostClaim, HostVerifier, app_url
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.features.tunnels.settings import TunnelsConfig
-from smartgw.routing.access_policy import AppTerms
+from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.tunnels import (
-    RETURN_SECONDS,
+    RECONNECT_SECONDS,
     AdmittedTunnel,
-    AskedOpening,
+    HandshakeRequest,
     EndedTunnel,
-    OpeningNonce,
+    HandshakeNonce,
     RefusedTunnel,
 )
 from smartgw_hosts.ownership.clusters import parse
@@ -42,8 +42,8 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tunnel.opening import Greeting, OpeningFault, encode_opening, read_opening
-from tests.support.api.fakes import FakeLeaving
+from smartgw_hosts.tunnel.opening import Greeting, HandshakeReason, encode_handshake, read_handshake
+from tests.support.api.fakes import FakeDrain
 from tests.support.api.stores import MemoryStore
 from tests.support.gateway import identity_of
 from tests.support.state_stores import until
@@ -62,13 +62,13 @@ class Gateway:
         self.shared = None
         self.view = ClusterView(Mode.NONE, CLUSTER)
         self.durable = MemoryStore()
-        self.leaving = FakeLeaving()
+        self.leaving = FakeDrain()
         self.data_plane = Mock(places=[PLACE])
         self.siblings: list[GatewayReport] = []
         self.heartbeat = Mock()
         self.broken = False
         self.state = DiscoveryState(self.settings, pool_settings(self.settings))
-        hosts = TunneledHosts(RETURN_SECONDS, self.settings.discovery.unhealthy_ttl)
+        hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
         self.tunnels = HostTunnels(cast(Context, self), self.state, hosts, self.dialed)
         self.others = Mock(reports=lambda: self.siblings, all_reporting=True, unknown_places=list)
         self.tunnels.siblings = self.others
@@ -87,18 +87,18 @@ class Gateway:
         host_id: str = HOST,
         app_id: str = "shop",
         capacity: int = 1_000,
-    ) -> AdmittedTunnel | OpeningFault:
+    ) -> AdmittedTunnel | HandshakeReason:
         """Evaluate a handshake from the host with the given key."""
         identity = identity_of(key)
         described = Description(
             "http://127.0.0.1:8080", (app_id,), identity.public_key, 100, "", ""
         )
         said = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, described)
-        data = encode_opening(said, GREETING, identity, token)
-        opening = read_opening(data, len(data))
-        nonce = OpeningNonce(GREETING.nonce, time.monotonic())
-        answer = await self.tunnels.judge(
-            AskedOpening(PLACE, number, opening, nonce, "127.0.0.1", local=True, capacity=capacity)
+        data = encode_handshake(said, GREETING, identity, token)
+        opening = read_handshake(data, len(data))
+        nonce = HandshakeNonce(GREETING.nonce, time.monotonic())
+        answer = await self.tunnels.authorize(
+            HandshakeRequest(PLACE, number, opening, nonce, "127.0.0.1", local=True, capacity=capacity)
         )
         return answer.fault if isinstance(answer, RefusedTunnel) else answer
 
@@ -107,7 +107,7 @@ async def test_in_development_the_first_key_counts(tmp_path: Path) -> None:
     """1.4, 13.3: with `enrollment.mode = "first-use"`, other keys are rejected."""
     gateway = Gateway(tmp_path, "first-use")
     assert isinstance(await gateway.open(), AdmittedTunnel)
-    assert await gateway.open("another") is OpeningFault.NOT_ENROLLED
+    assert await gateway.open("another") is HandshakeReason.NOT_ENROLLED
     assert [host.apps for host in gateway.tunnels.hosts.records()] == [("shop",)]
     await gateway.tunnels.stop()
 
@@ -116,8 +116,8 @@ async def test_an_error_of_ours_is_an_answer(tmp_path: Path) -> None:
     """13.3: the host can retry instead of waiting forever."""
     gateway = Gateway(tmp_path, "first-use")
     gateway.broken = True
-    assert await gateway.open() is OpeningFault.NOT_READY
-    assert gateway.tunnels.hosts.served == 0
+    assert await gateway.open() is HandshakeReason.NOT_READY
+    assert gateway.tunnels.hosts.connected_count == 0
     gateway.broken = False
     assert isinstance(await gateway.open(), AdmittedTunnel)
     await gateway.tunnels.stop()
@@ -129,14 +129,14 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
     before.state.start(lambda: True)
     assert isinstance(await before.open(), AdmittedTunnel)
     before.leaving.phase = Phase.DRAINING
-    before.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.DRAINED))
+    before.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 1, TunnelEnd.DRAINED))
     await before.tunnels.stop()
     await before.state.stop()
     after = Gateway(tmp_path, "first-use")
     await after.state.load(CachingResolver())
-    assert after.tunnels.waits() == ("tunnels: 0 of 1 hosts have connected",)
+    assert after.tunnels.wait_reasons() == ("tunnels: 0 of 1 hosts have connected",)
     assert isinstance(await after.open(), AdmittedTunnel)
-    assert after.tunnels.waits() == ()
+    assert after.tunnels.wait_reasons() == ()
     await after.tunnels.stop()
     await after.state.stop()
 
@@ -149,7 +149,7 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
     async def answer(self: HostVerifier, claim: HostClaim) -> tuple[str, ...] | None:
         return ("shop",) if claim.key == identity_of(HOST).public_key else None
 
-    monkeypatch.setattr(HostVerifier, "_answer", answer)
+    monkeypatch.setattr(HostVerifier, "_fetch_apps", answer)
     gateway = Gateway(tmp_path, "required")
     tunnels = gateway.settings.section(TunnelsConfig).model_copy(
         update={"verifier_url": "https://platform.test/"}
@@ -157,15 +157,15 @@ async def test_who_is_not_confirmed_learns_nothing_of_a_host(
     gateway.settings = gateway.settings.model_copy(update={"tunnels": tunnels})
     assert isinstance(await gateway.open(), AdmittedTunnel)
     gateway.tunnels.hosts.boots[HOST] = 2
-    assert await gateway.open() is OpeningFault.SUPERSEDED_BOOT
+    assert await gateway.open() is HandshakeReason.SUPERSEDED_BOOT
     # A token cannot claim the ID either.
     gateway.tunnels.hosts.boots[HOST] = 1
     token = EnrollmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
     await gateway.durable.write(token, 0)
-    gateway.tunnels.follow(gateway.durable.desired)
-    assert await gateway.open("another", "join-1.a") is OpeningFault.NOT_ENROLLED
+    gateway.tunnels.apply_state(gateway.durable.state)
+    assert await gateway.open("another", "join-1.a") is HandshakeReason.NOT_ENROLLED
     gateway.tunnels.hosts.boots[HOST] = 2
-    assert await gateway.open("another") is OpeningFault.NOT_ENROLLED
+    assert await gateway.open("another") is HandshakeReason.NOT_ENROLLED
     await gateway.tunnels.stop()
 
 
@@ -175,25 +175,25 @@ async def test_an_ephemeral_enrollment_ends(
     """13.5: it expires after the last tunnel closes, which frees its use of the token."""
     monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 0.0)
     monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
-    monkeypatch.setattr(service, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(service, "POLL_INTERVAL", 0.01)
     gateway = Gateway(tmp_path, "required")
     ends = time.time() + 60
     token = EnrollmentToken("join-1", digest_of("secret"), ("shop",), 1, ends, "", CLUSTER)
     token = replace(token, ephemeral=True)
     await gateway.durable.write(token)
-    gateway.tunnels.follow(gateway.durable.desired)
+    gateway.tunnels.apply_state(gateway.durable.state)
     assert isinstance(await gateway.open(token="join-1.secret"), AdmittedTunnel)
 
     def hosts() -> list[str]:
-        gateway.tunnels.follow(gateway.durable.desired)
-        (found,) = gateway.durable.desired.all_of(EnrollmentToken)
+        gateway.tunnels.apply_state(gateway.durable.state)
+        (found,) = gateway.durable.state.all_of(EnrollmentToken)
         return [host_id for host_id, _ in found.hosts]
 
     facts = {"gateway": "g2", "cluster": CLUSTER, "version": "1", "revision": None, "mode": "live"}
     sibling = GatewayReport.model_validate({**facts, "leaving": False, "problems": ()})
     gateway.siblings = [sibling]
     assert hosts() == [HOST]
-    gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
     await until(lambda: HOST in gateway.tunnels.idle())
     assert hosts() == [HOST], "another gateway may have its tunnels"
     gateway.siblings = []
@@ -204,7 +204,7 @@ async def test_an_ephemeral_enrollment_ends(
     gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
     await until(lambda: not hosts())
     assert isinstance(await gateway.open("another", "join-1.secret"), AdmittedTunnel)
-    assert await gateway.open("b", "join-1.secret", host_id="b") is OpeningFault.TOKEN_OVER
+    assert await gateway.open("b", "join-1.secret", host_id="b") is HandshakeReason.TOKEN_OVER
     await gateway.tunnels.stop()
 
 
@@ -212,8 +212,8 @@ async def test_one_host_takes_not_all_descriptors(tmp_path: Path) -> None:
     """13.12: tunnels are exempt from per-address limits, so hosts have their own."""
     gateway = Gateway(tmp_path, "first-use")
     answers = [await gateway.open(number=number) for number in range(66)]
-    assert answers.count(OpeningFault.OVERLOADED) == 2
-    gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    assert answers.count(HandshakeReason.OVERLOADED) == 2
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
     assert isinstance(await gateway.open(), AdmittedTunnel)
     await gateway.tunnels.stop()
 
@@ -230,15 +230,15 @@ async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) ->
 
     async def admitted(app_id: str, number: int) -> bool:
         answer = await gateway.open(number=number, host_id=app_id, app_id=app_id, capacity=20)
-        assert isinstance(answer, AdmittedTunnel) or answer is OpeningFault.OVERLOADED
+        assert isinstance(answer, AdmittedTunnel) or answer is HandshakeReason.OVERLOADED
         return isinstance(answer, AdmittedTunnel)
 
     assert sum([await admitted(f"a{number % 3 + 1}", number) for number in range(30)]) == 10
-    gateway.tunnels.ended(EndedTunnel(PLACE, 0, TunnelEnd.LOST))
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 0, TunnelEnd.LOST))
     assert await admitted("a1", 30)
     assert await admitted("b1", 31)
     assert not await admitted("a1", 32)
-    gateway.tunnels.left(PLACE)
+    gateway.tunnels.on_worker_exited(PLACE)
     assert await admitted("a1", 33)
     await gateway.tunnels.stop()
 
@@ -248,8 +248,8 @@ async def test_a_host_cannot_reconnect_without_end(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path, "first-use")
     for number in range(120):
         assert isinstance(await gateway.open(number=number), AdmittedTunnel)
-        gateway.tunnels.ended(EndedTunnel(PLACE, number, TunnelEnd.LOST))
-    assert await gateway.open() is OpeningFault.TOO_MANY
+        gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, number, TunnelEnd.LOST))
+    assert await gateway.open() is HandshakeReason.TOO_MANY
     assert isinstance(await gateway.open(host_id="neighbor"), AdmittedTunnel)
     await gateway.tunnels.stop()
 
@@ -267,11 +267,11 @@ async def with_token(folder: Path, *, uses: int, ephemeral: bool = False) -> Gat
         ephemeral=ephemeral,
     )
     await gateway.durable.write(token)
-    gateway.tunnels.follow(gateway.durable.desired)
+    gateway.tunnels.apply_state(gateway.durable.state)
     return gateway
 
 
-async def join(gateway: Gateway, name: str, app_id: str = "shop") -> AdmittedTunnel | OpeningFault:
+async def join(gateway: Gateway, name: str, app_id: str = "shop") -> AdmittedTunnel | HandshakeReason:
     return await gateway.open(name, "join-1.secret", hash(name), host_id=name, app_id=app_id)
 
 
@@ -280,12 +280,12 @@ async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Pa
     first = await with_token(tmp_path / "a", uses=100)
     second = Gateway(tmp_path / "b", "required")
     second.durable = first.durable
-    second.tunnels.follow(first.durable.desired)
+    second.tunnels.apply_state(first.durable.state)
     names = [f"h{number}" for number in range(104)]
     answers = await asyncio.gather(*(join(one, name) for name in names for one in (first, second)))
     assert sum(isinstance(answer, AdmittedTunnel) for answer in answers) == 200
-    assert answers.count(OpeningFault.TOKEN_OVER) == 8
-    (token,) = first.durable.desired.all_of(EnrollmentToken)
+    assert answers.count(HandshakeReason.TOKEN_OVER) == 8
+    (token,) = first.durable.state.all_of(EnrollmentToken)
     assert len(token.hosts) == 100
     assert first.durable.writes < 10
     await first.tunnels.stop()
@@ -299,19 +299,19 @@ async def test_two_keys_cannot_join_with_one_host_id(tmp_path: Path) -> None:
         join(gateway, "other"), *(gateway.open(key, "join-1.secret") for key in "ab")
     )
     assert isinstance(answers[1], AdmittedTunnel)
-    assert answers[2] is OpeningFault.NOT_ENROLLED
+    assert answers[2] is HandshakeReason.NOT_ENROLLED
     await gateway.tunnels.stop()
 
 
 async def test_only_wrong_tokens_count_against_an_address(tmp_path: Path) -> None:
     """13.12: an unavailable state store does not count against the host."""
     gateway = await with_token(tmp_path, uses=1)
-    gateway.durable.away = True
+    gateway.durable.unavailable = True
     for _ in range(70):
-        assert await join(gateway, "h1") is OpeningFault.STATE_UNAVAILABLE
-    gateway.durable.away = False
+        assert await join(gateway, "h1") is HandshakeReason.STATE_UNAVAILABLE
+    gateway.durable.unavailable = False
     guesses = [await gateway.open(token="join-1.guess") for _ in range(11)]
-    assert guesses == [OpeningFault.NOT_ENROLLED] * 10 + [OpeningFault.TOO_MANY]
+    assert guesses == [HandshakeReason.NOT_ENROLLED] * 10 + [HandshakeReason.TOO_MANY]
     assert isinstance(await join(gateway, "h1"), AdmittedTunnel)
     await gateway.tunnels.stop()
 
@@ -323,7 +323,7 @@ async def test_joining_registers_only_free_apps_and_names(tmp_path: Path) -> Non
     await gateway.durable.write(theirs)
     for app_id in ("bank", "money", "shop"):
         assert isinstance(await join(gateway, app_id, app_id), AdmittedTunnel)
-    desired = gateway.durable.desired
+    desired = gateway.durable.state
     assert get_app(desired, "bank") == theirs
     assert get_app(desired, "money") is None
     assert get_app(desired, "shop") == register(app_id="shop")
@@ -336,10 +336,10 @@ async def test_an_internal_app_has_no_url(tmp_path: Path) -> None:
     """The host would print a URL that returns 404."""
     gateway = await with_token(tmp_path, uses=1)
     models = {"qwen": [{"id": "gpu", "app": "gpu", "weight": 1}]}
-    catalog = read_terms({"protocol": "llm", "catalog": {"models": models}})
-    await gateway.durable.write(App("acme", terms=catalog))
-    await gateway.durable.write(App("private", terms=AppTerms(internal=True)))
-    desired = gateway.durable.desired
+    catalog = read_access_policy({"protocol": "llm", "catalog": {"models": models}})
+    await gateway.durable.write(App("acme", access=catalog))
+    await gateway.durable.write(App("private", access=AccessPolicy(internal=True)))
+    desired = gateway.durable.state
     assert app_url("acme", desired, gateway.settings) == "http://acme.a.test:8080/"
     assert app_url("gpu", desired, gateway.settings) == ""
     assert app_url("private", desired, gateway.settings) == ""
@@ -352,8 +352,8 @@ async def test_joining_registers_nothing_that_the_operator_did_not_choose(tmp_pa
     assert isinstance(await join(gateway, "h1", "blog"), AdmittedTunnel)
     gateway.settings = gateway.settings.model_copy(update={"apps": "registered"})
     assert isinstance(await join(gateway, "h2", "shop"), AdmittedTunnel)
-    assert get_app(gateway.durable.desired, "blog") is None
-    assert get_app(gateway.durable.desired, "shop") is None
+    assert get_app(gateway.durable.state, "blog") is None
+    assert get_app(gateway.durable.state, "shop") is None
     await gateway.tunnels.stop()
 
 
@@ -367,10 +367,10 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
     gateway.tunnels.own_key = old
     gateway.tunnels.start()
     assert isinstance(await gateway.open(), AdmittedTunnel)
-    gateway.tunnels.ended(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(PLACE, 1, TunnelEnd.LOST))
     for keys, expected in (([old.text], []), ([old.text, new.text], [{"hosts": HOST}])):
         own = {"id": CLUSTER, "gateways": ["https://gw.test:8443"], "keys": keys, "state": "active"}
-        directory = parse(json.dumps({"clusters": [own]}).encode(), by_hand=True)
+        directory = parse(json.dumps({"clusters": [own]}).encode(), strict=True)
         gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
         assert [fault.facts for fault in gateway.tunnels.faults()] == expected
     await gateway.tunnels.stop()
@@ -386,7 +386,7 @@ def test_a_token_of_another_cluster_gets_that_clusters_address(tmp_path: Path) -
         {"id": "rotating", "gateways": ["https://rotating.test:8443"], "keys": keys[3:]},
     ]
     listed = [{**cluster, "state": "active"} for cluster in clusters]
-    directory = parse(json.dumps({"clusters": listed}).encode(), by_hand=True)
+    directory = parse(json.dumps({"clusters": listed}).encode(), strict=True)
     gateway = Gateway(tmp_path, "required")
     gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
     assert gateway.tunnels.address_of("north") == ("https://north.test:8443", (keys[0],))

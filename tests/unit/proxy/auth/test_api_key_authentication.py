@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.base.telemetry.labels import TokenKind
-from smartgw.proxy.auth.api_keys import digest_of, make_text
+from smartgw.proxy.auth.api_keys import api_key_digest, format_api_key
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.transport.exchange import Exchange
@@ -55,7 +55,7 @@ async def test_a_cached_previous_secret_ends_with_the_overlap_or_the_key(
         "ann",
         "shop",
         secret="y",
-        before=(digest_of(previous), clock.now + 10),
+        before=(api_key_digest(previous), clock.now + 10),
         expires=None if lifetime is None else clock.now + lifetime,
     )
     await warm(proxy, previous)
@@ -83,7 +83,7 @@ async def test_a_cached_key_does_not_follow_an_app_to_another_tenant(proxy: InPr
 
 async def test_a_cached_key_does_not_admit_another_secret(proxy: InProcessProxy) -> None:
     await warm(proxy, proxy.put_key("ann", "shop"))
-    assert await proxy.send("shop", bearer(make_text(ANN, "y" * 32))) == "unauthorized"
+    assert await proxy.send("shop", bearer(format_api_key(ANN, "y" * 32))) == "unauthorized"
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ async def test_a_change_to_a_cached_key_applies_at_once(
 async def test_a_deleted_key_is_refused(proxy: InProcessProxy) -> None:
     key = proxy.put_key("ann", "shop")
     await warm(proxy, key)
-    proxy.authenticator.take_keys({ANN: None})
+    proxy.authenticator.update_keys({ANN: None})
     assert await proxy.send("shop", bearer(key)) == "unauthorized"
 
 
@@ -142,7 +142,7 @@ async def test_stale_state_closes_only_apps_that_restrict_callers(proxy: InProce
 
 async def test_an_optional_credential_is_still_verified(proxy: InProcessProxy) -> None:
     proxy.put_app("blog", callers=["anyone", "keys"])
-    unknown = bearer(make_text(ANN, "x" * 32))
+    unknown = bearer(format_api_key(ANN, "x" * 32))
     for app, inside in (("blog", False), ("shop", True)):
         assert await proxy.send(app, inside=inside) == ADMITTED
         assert await proxy.send(app, unknown, inside=inside) == "unauthorized"
@@ -173,7 +173,7 @@ def forwarded(
 ) -> Exchange:
     """Return a request for `shop` with a forward token that has already been verified."""
     exchange = proxy.exchange("shop", bearer(key) if key else None)
-    exchange.mark = ForwardToken(
+    exchange.forward_token = ForwardToken(
         sender="c2",
         audience="c1",
         kind=TokenKind.AFFINITY,
@@ -193,7 +193,7 @@ def forwarded(
 def settle(proxy: InProcessProxy, exchange: Exchange) -> str:
     vhost = proxy.proxy.router.snapshot.app("shop")
     assert vhost is not None
-    refusal = proxy.authenticator.settle(exchange, vhost.policy.terms)
+    refusal = proxy.authenticator.authenticate(exchange, vhost.policy.access)
     return ADMITTED if refusal is None else refusal.name.lower()
 
 
@@ -260,7 +260,7 @@ async def test_stale_state_closes_an_internal_app(proxy: InProcessProxy) -> None
 
 async def test_a_wrong_secret_is_not_attributed_to_the_key(proxy: InProcessProxy) -> None:
     proxy.put_key("ann", "shop")
-    exchange = proxy.exchange("shop", bearer(make_text(ANN, "y" * 32)))
+    exchange = proxy.exchange("shop", bearer(format_api_key(ANN, "y" * 32)))
     proxy.proxy.accept(exchange)
     assert await proxy.outcome(exchange) == "unauthorized"
     assert exchange.consumer is None
@@ -278,12 +278,12 @@ async def test_explain_predicts_the_outcome_of_a_real_request(
     for key_id, headers in ((ANN, bearer(key)), ("", {})):
         exchange = proxy.exchange("shop")
         exchange.vhost = proxy.proxy.router.snapshot.app("shop")
-        refusal = proxy.authenticator.foresee(exchange, key_id)
+        refusal = proxy.authenticator.predict_refusal(exchange, key_id)
         predicted = ADMITTED if refusal is None else refusal.reason.name.lower()
         assert predicted == await proxy.send("shop", headers)
 
 
 async def test_the_cache_of_parsed_headers_is_bounded(proxy: InProcessProxy) -> None:
     for number in range(1_000):
-        proxy.authenticator.presume(proxy.exchange("shop", bearer(str(number))).request)
-    assert 0 < len(proxy.authenticator._fields) < 1_000
+        proxy.authenticator.claimed_consumer_id(proxy.exchange("shop", bearer(str(number))).request)
+    assert 0 < len(proxy.authenticator._header_cache) < 1_000

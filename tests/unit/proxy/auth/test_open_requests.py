@@ -8,8 +8,8 @@ import pytest
 
 from smartgw.base.errors import Reason
 from smartgw.base.settings.core import AuthConfig
-from smartgw.proxy.auth.api_keys import digest_of
-from smartgw.proxy.auth.token_cache import FRESH_SECONDS
+from smartgw.proxy.auth.api_keys import api_key_digest
+from smartgw.proxy.auth.token_cache import REFRESH_AFTER_SECONDS
 from smartgw.transport.exchange import Exchange
 from tests.support.api import issuer as issuing
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of
@@ -59,7 +59,7 @@ def held_call(proxy: InProcessProxy, key: str) -> Exchange:
     exchange = proxy.exchange("chat", headers, request="POST /v1/chat/completions")
     exchange.request_done = False
     proxy.proxy.accept(exchange)
-    assert not exchange.over
+    assert not exchange.ended
     return exchange
 
 
@@ -69,7 +69,7 @@ def send_prompt(proxy: InProcessProxy, exchange: Exchange) -> None:
 
 
 async def ended(exchange: Exchange) -> Reason | None:
-    await until(lambda: exchange.over)
+    await until(lambda: exchange.ended)
     return exchange.reason
 
 
@@ -90,8 +90,8 @@ async def test_a_changed_key_ends_only_the_requests_that_it_no_longer_allows(
     exchange = await opened(proxy, proxy.put_key("ann", "shop"))
     other = await opened(proxy, proxy.put_key("bob", "shop"))
     proxy.put_key("ann", "shop", **change)
-    assert (exchange.over, exchange.reason) == (reason is not None, reason)
-    assert not other.over
+    assert (exchange.ended, exchange.reason) == (reason is not None, reason)
+    assert not other.ended
 
 
 async def test_a_key_loses_one_app_and_is_then_deleted(proxy: InProcessProxy) -> None:
@@ -99,20 +99,20 @@ async def test_a_key_loses_one_app_and_is_then_deleted(proxy: InProcessProxy) ->
     request = await opened(proxy, key)
     call = held_call(proxy, key)
     proxy.put_key("ann", "shop")
-    assert (call.reason, request.over) == (Reason.NOT_ALLOWED, False)
-    proxy.authenticator.take_keys({key_id_of("ann"): None})
+    assert (call.reason, request.ended) == (Reason.NOT_ALLOWED, False)
+    proxy.authenticator.update_keys({key_id_of("ann"): None})
     assert request.reason is Reason.CREDENTIAL_REVOKED
 
 
 async def test_only_the_old_text_ends_after_a_rotation(proxy: InProcessProxy, clock: Clock) -> None:
     text = proxy.put_key("ann", "shop")
     old = await opened(proxy, text)
-    overlap = digest_of(text), clock.now + 10
+    overlap = api_key_digest(text), clock.now + 10
     new = await opened(proxy, proxy.put_key("ann", "shop", secret="y", before=overlap))
-    assert not old.over
+    assert not old.ended
     clock.advance(10)
     assert await ended(old) is Reason.CREDENTIAL_EXPIRED
-    assert not new.over
+    assert not new.ended
 
 
 async def test_an_extended_key_keeps_its_requests(proxy: InProcessProxy, clock: Clock) -> None:
@@ -121,7 +121,7 @@ async def test_an_extended_key_keeps_its_requests(proxy: InProcessProxy, clock: 
     proxy.put_key("ann", "shop", expires=clock.now + 100)
     clock.advance(10)
     assert await ended(expiring) is Reason.CREDENTIAL_EXPIRED
-    assert not extended.over
+    assert not extended.ended
 
 
 async def test_a_held_call_is_authorized_again_before_it_leaves(
@@ -151,7 +151,7 @@ async def test_a_withdrawn_signing_key_is_noticed_without_new_requests(
 ) -> None:
     exchange = await opened(proxy, issuing.token("caller", roles=["buyer"]))
     cast("KeySource", proxy.authenticator.source).content = issuing.key_set("k2")
-    clock.advance(FRESH_SECONDS)
+    clock.advance(REFRESH_AFTER_SECONDS)
     assert await ended(exchange) is Reason.UNAUTHORIZED
 
 
@@ -167,7 +167,7 @@ async def test_an_app_stops_admitting_some_callers(proxy: InProcessProxy) -> Non
     key = await opened(proxy, proxy.put_key("ann", "shop"))
     proxy.put_app("shop", callers=[ADMINS])
     assert [await ended(buyer), await ended(key)] == [Reason.NOT_ALLOWED] * 2
-    assert not admin.over
+    assert not admin.ended
 
 
 async def test_an_app_moves_to_another_tenant(proxy: InProcessProxy) -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from smartgw.base.settings.core import AuthConfig
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
-from smartgw.proxy.auth.token_cache import FRESH_SECONDS, OLD_SECONDS
-from smartgw.proxy.log_line import count, entry_of
+from smartgw.proxy.auth.token_cache import REFRESH_AFTER_SECONDS, STALE_AFTER_SECONDS
+from smartgw.proxy.log_line import count, build_log_entry
 from tests.support.api import issuer as issuing
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer
 
@@ -110,7 +110,7 @@ async def test_traffic_refreshes_the_key_set_in_the_background(
 ) -> None:
     headers = await warm(proxy, bearer(token()))
     source.content = issuing.key_set("k2")
-    clock.advance(FRESH_SECONDS)
+    clock.advance(REFRESH_AFTER_SECONDS)
     for _ in range(3):
         assert await proxy.send("shop", headers if cached else bearer(token())) == ADMITTED
     await asyncio.sleep(0)
@@ -124,7 +124,7 @@ async def test_an_old_key_set_is_refreshed_before_the_next_request_is_admitted(
 ) -> None:
     headers = await warm(proxy, bearer(token()))
     source.content = issuing.key_set("k2")
-    clock.advance(OLD_SECONDS)
+    clock.advance(STALE_AFTER_SECONDS)
     assert await proxy.send("shop", headers) == "unauthorized"
 
 
@@ -139,7 +139,7 @@ async def test_known_keys_outlast_an_outage_of_the_issuer_and_a_reload(
 ) -> None:
     headers = await warm(proxy, bearer(token()))
     source.content = None
-    clock.advance(OLD_SECONDS)
+    clock.advance(STALE_AFTER_SECONDS)
     await warm(proxy, headers)
     reload(proxy, ISSUER)
     await warm(proxy, headers)
@@ -165,7 +165,7 @@ async def test_a_reload_during_a_fetch_does_not_discard_the_fetched_keys(
 ) -> None:
     await warm(proxy, bearer(token()))
     source.content = issuing.key_set("k2")
-    clock.advance(OLD_SECONDS)
+    clock.advance(STALE_AFTER_SECONDS)
     waiting = proxy.exchange("shop", bearer(token(kid=kid)))
     proxy.proxy.accept(waiting)
     reload(proxy, ISSUER)
@@ -251,7 +251,7 @@ async def test_a_rejected_token_is_counted_under_its_caller(proxy: InProcessProx
             exchange = proxy.exchange("shop", bearer(credential))
             proxy.proxy.accept(exchange)
             assert await proxy.outcome(exchange) != ADMITTED
-            count([entry_of(exchange, 0.1, "c1")], counts, {})
+            count([build_log_entry(exchange, 0.1, "c1")], counts, {})
     assert {key[1:3]: numbers[0] for key, numbers in counts.calls.items()} == {
         (f"{issuing.NAME} anna", 403): 2,
         (f"{issuing.NAME} s1", 403): 2,

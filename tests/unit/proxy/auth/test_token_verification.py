@@ -9,10 +9,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from smartgw.base.errors import Reason
-from smartgw.base.jwks import ALGORITHMS, KeysRefused, parse_keys
-from smartgw.base.rights import EVERY_RIGHT, UNBOUNDED, Right, ServiceRights
-from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, consumer_of, judge
-from smartgw.routing.access_policy import OPEN
+from smartgw.base.jwks import ALGORITHMS, InvalidKeySet, parse_keys
+from smartgw.base.rights import ALL_RIGHTS, UNRESTRICTED_RIGHTS, Right, ServiceRights
+from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, authorize_consumer, verify_token
+from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal
 from smartgw_hosts.protocol.identity import decode64, encode64
 
@@ -43,10 +43,10 @@ def sign(algorithm: str = "EdDSA", kid: str | None = None, **claims: Any) -> str
     return jwt.encode(CLAIMS | claims, key_for(algorithm), algorithm, headers)
 
 
-def verify(token: str, *keys: object, may: frozenset[Right] = EVERY_RIGHT) -> Caller | Refusal:
+def verify(token: str, *keys: object, may: frozenset[Right] = ALL_RIGHTS) -> Caller | Refusal:
     key_set = parse_keys(json.dumps({"keys": keys or [jwk()]}).encode())
     issuer = Issuer("issuer", "gateway", frozenset(Role), key_set, may=may)
-    return judge(token, {"issuer": issuer}, now=NOW, skew=0)
+    return verify_token(token, {"issuer": issuer}, now=NOW, skew=0)
 
 
 @pytest.mark.parametrize("algorithm", sorted(ALGORITHMS))
@@ -68,7 +68,7 @@ def test_a_signature_covers_the_claims(algorithm: str) -> None:
     "fields", [{"key_ops": ["encrypt"]}, {"key_ops": "verify"}, {"kty": "EC"}, {"crv": "X25519"}]
 )
 def test_a_key_that_is_not_for_verification_is_ignored(fields: dict[str, Any]) -> None:
-    with pytest.raises(KeysRefused, match="no usable signing key"):
+    with pytest.raises(InvalidKeySet, match="no usable signing key"):
         verify(sign(), jwk(**fields))
 
 
@@ -82,7 +82,7 @@ def test_an_unknown_key_id_selects_only_a_single_key_without_an_id() -> None:
 @pytest.mark.parametrize(
     ("claims", "rights"),
     [
-        ({}, UNBOUNDED),
+        ({}, UNRESTRICTED_RIGHTS),
         ({"tenants": []}, ServiceRights(frozenset())),
         ({"tenants": ["acme"]}, ServiceRights(frozenset({"acme"}))),
         ({"permissions": []}, ServiceRights(may=frozenset())),
@@ -122,4 +122,4 @@ def test_malformed_claims_are_refused(claims: dict[str, Any]) -> None:
 def test_a_token_for_the_api_never_opens_an_app() -> None:
     caller = verify(sign())
     assert isinstance(caller, Caller)
-    assert consumer_of(caller, OPEN, optional=True) == CallerRefusal(Reason.UNAUTHORIZED)
+    assert authorize_consumer(caller, OPEN_ACCESS, optional=True) == CallerRefusal(Reason.UNAUTHORIZED)

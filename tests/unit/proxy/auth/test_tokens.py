@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.jwks import KeysRefused, parse_keys
+from smartgw.base.jwks import InvalidKeySet, parse_keys
 from smartgw.proxy.auth import jwt as tokens
-from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, bearer, judge
+from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, extract_bearer_token, verify_token
 
 NOW = 1_800_000_000.0
 SKEW = 30.0
@@ -69,7 +69,7 @@ def by_hand(header: Mapping[str, Any], claims: Mapping[str, Any], signature: byt
 
 
 def verdict(text: str | Refusal, roles: tuple[Role, ...] = ()) -> Caller | Refusal:
-    return judge(text, issuers(*roles), now=NOW, skew=SKEW)
+    return verify_token(text, issuers(*roles), now=NOW, skew=SKEW)
 
 
 def test_a_token_of_the_issuer_counts() -> None:
@@ -223,13 +223,13 @@ def test_a_token_has_one_spelling() -> None:
 )
 def test_a_request_has_one_bearer_token(fields: list[str]) -> None:
     """10.2: exactly one well-formed Authorization header of bounded length is required."""
-    assert bearer(fields) is Refusal.MALFORMED
+    assert extract_bearer_token(fields) is Refusal.MALFORMED
 
 
 def test_bearer_counts_in_any_case() -> None:
     """10.2: the scheme's name is compared without case (RFC 9110 11.1)."""
-    assert bearer(["bEARER a.b.c"]) == "a.b.c"
-    assert bearer([]) is Refusal.MISSING
+    assert extract_bearer_token(["bEARER a.b.c"]) == "a.b.c"
+    assert extract_bearer_token([]) is Refusal.MISSING
     assert verdict(Refusal.MISSING) is Refusal.MISSING
 
 
@@ -243,13 +243,13 @@ def test_nothing_makes_the_judge_fail(text: str) -> None:
 def test_every_verdict_costs_one_signature(monkeypatch: pytest.MonkeyPatch) -> None:
     """10.1: every input verifies exactly one signature, so that timing reveals nothing."""
     verified: list[str] = []
-    real = tokens._verified
+    real = tokens._verify_signature
 
     def counted(text: str, algorithm: str, key: Any) -> bytes | None:
         verified.append(text)
         return real(text, algorithm, key)
 
-    monkeypatch.setattr(tokens, "_verified", counted)
+    monkeypatch.setattr(tokens, "_verify_signature", counted)
     shown: list[str | Refusal] = [
         *(token(), token(exp=0), token(key=OTHER), token(header={"kid": "k2"})),
         *(token(iss="x"), token(role="session"), "a.b.c", "", Refusal.MISSING),
@@ -278,10 +278,10 @@ def test_two_keys_serve_while_one_replaces_the_other() -> None:
     known = issuers(keys=jwks(jwk(kid="old"), jwk(OTHER, kid="new")))
     for key, kid in ((KEY, "old"), (OTHER, "new")):
         text = token(key=key, header={"kid": kid})
-        assert isinstance(judge(text, known, now=NOW, skew=SKEW), Caller)
+        assert isinstance(verify_token(text, known, now=NOW, skew=SKEW), Caller)
     # With two keys, a token must have a key ID.
     nameless = jwt.encode(CLAIMS, KEY, "EdDSA")
-    assert judge(nameless, known, now=NOW, skew=SKEW) is Refusal.UNKNOWN_KEY
+    assert verify_token(nameless, known, now=NOW, skew=SKEW) is Refusal.UNKNOWN_KEY
 
 
 @pytest.mark.parametrize(
@@ -309,5 +309,5 @@ def test_two_keys_serve_while_one_replaces_the_other() -> None:
 )
 def test_a_key_set_that_is_refused(data: bytes, said: str) -> None:
     """10.2, 2.4: a key set is applied atomically, and weak keys are never accepted."""
-    with pytest.raises(KeysRefused, match=said):
+    with pytest.raises(InvalidKeySet, match=said):
         parse_keys(data)

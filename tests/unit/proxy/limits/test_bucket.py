@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits import budgets
 from smartgw.proxy.limits.budgets import (
-    MOST_OWED,
+    MAX_USAGE_FACTOR,
     REFILL_MS,
     Budget,
     Charged,
@@ -48,7 +48,7 @@ def test_no_fraction_is_lost(limit: int, steps: list[tuple[int, int, bool]]) -> 
             early = used - Fraction(limit * (wait // 1_000 - 1), REFILL_MS)
             assert early + units > limit >= early - Fraction(limit, REFILL_MS) + units
         bucket.add(units)
-        used = min(max(Fraction(0), used + units), Fraction(MOST_OWED * limit))
+        used = min(max(Fraction(0), used + units), Fraction(MAX_USAGE_FACTOR * limit))
         assert bucket.used == -(-used.numerator // used.denominator)
 
 
@@ -87,7 +87,7 @@ def test_all_budgets_change_or_none(
 
 def test_buckets_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """6.7: a flood of new callers is rejected until existing buckets have refilled."""
-    monkeypatch.setattr(budgets, "MOST_QUOTAS", 100)
+    monkeypatch.setattr(budgets, "MAX_QUOTAS", 100)
     counts, now = memory(), SECOND
     one = Budget(("one",), 60, None, 60, refills=True)
     for number in range(100):

@@ -14,7 +14,7 @@ from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import DAY
-from smartgw.routing.access_policy import LlmTerms, TokenWeights, UnitBudgets
+from smartgw.routing.access_policy import LlmPolicy, TokenWeights, UnitBudgets
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer
 
 ONLY_ONE = {
@@ -107,8 +107,8 @@ def test_a_refund_counts_only_on_the_day_of_the_charge(
     budgets = in_memory()
     day = Budget(("day",), limit=10, window=None, units=6)
     budgets.charge([day], now=0, wall=DAY)
-    budgets.settle([day.costing(correction)], taken=charged_at, now=0, wall=DAY)
-    result = budgets.charge([day.costing(0)], now=0, wall=DAY)
+    budgets.settle([day.with_units(correction)], charged_at=charged_at, now=0, wall=DAY)
+    result = budgets.charge([day.with_units(0)], now=0, wall=DAY)
     assert isinstance(result, Charged)
     assert result.left[0].remaining == remaining
 
@@ -126,7 +126,7 @@ def test_a_refusal_names_only_the_exceeded_window_and_ends_with_it() -> None:
     assert isinstance(budgets.charge(charge, now=12 * SECOND, wall=0), Charged)
 
 
-def plan_chat(terms: LlmTerms, budget: int | None, **fields: object) -> CallPlan:
+def plan_chat(terms: LlmPolicy, budget: int | None, **fields: object) -> CallPlan:
     body = HeldBody()
     body.feed(json.dumps({"model": "m", "messages": [], **fields}).encode())
     body.finish()
@@ -134,14 +134,14 @@ def plan_chat(terms: LlmTerms, budget: int | None, **fields: object) -> CallPlan
 
 
 def test_the_default_output_cap_stays_without_a_budget_or_a_price() -> None:
-    free_output = LlmTerms(output=500, weights=TokenWeights(output=0))
-    assert plan_chat(LlmTerms(output=500), budget=None).cap == 500
+    free_output = LlmPolicy(output=500, weights=TokenWeights(output=0))
+    assert plan_chat(LlmPolicy(output=500), budget=None).cap == 500
     assert plan_chat(free_output, budget=100).cap == 500
 
 
 def test_a_client_cannot_avoid_usage_reporting_through_stream_options() -> None:
-    planned = plan_chat(LlmTerms(), budget=None, stream=True, stream_options=None)
+    planned = plan_chat(LlmPolicy(), budget=None, stream=True, stream_options=None)
     assert planned.changes["stream_options"] == {"include_usage": True}
-    assert "stream_options" not in plan_chat(LlmTerms(), budget=None, stream=None).changes
+    assert "stream_options" not in plan_chat(LlmPolicy(), budget=None, stream=None).changes
     with pytest.raises(BadCall, match="stream_options"):
-        plan_chat(LlmTerms(), budget=None, stream=True, stream_options=[])
+        plan_chat(LlmPolicy(), budget=None, stream=True, stream_options=[])

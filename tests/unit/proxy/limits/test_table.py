@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import SHARED, Table
+from smartgw.proxy.limits.table import MAX_OVERFLOW_WINDOWS, Table
 from smartgw.proxy.limits.window import Window
 
 MINUTE = Span.of(60)
@@ -31,9 +31,9 @@ def test_with_room_each_key_has_its_own_window(steps: list[tuple[int, int]]) -> 
     table, alone, now = Table(MINUTE, 1_000), [Window() for _ in range(10)], 0
     for key, pause in steps:
         now += pause
-        table.tidy(now)
+        table.evict_idle(now)
         assert charge(table, key, now, 3) == alone[key].charge(now, 1, 3, MINUTE)
-    assert table.squeezed == 0
+    assert table.overflows == 0
 
 
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 3 * SECOND)), max_size=200))
@@ -56,7 +56,7 @@ def test_a_flood_does_not_free_a_busy_caller() -> None:
     for number in range(100_000):
         charge(table, number, number * 100)
     assert charge(table, "busy", 59 * SECOND) > 0
-    assert len(table) <= 1_000 + SHARED
+    assert len(table) <= 1_000 + MAX_OVERFLOW_WINDOWS
 
 
 def test_a_flood_lets_newcomers_through() -> None:
@@ -64,14 +64,14 @@ def test_a_flood_lets_newcomers_through() -> None:
     table = Table(MINUTE, 1_000)
     refused = sum(charge(table, number, number) > 0 for number in range(500_000))
     assert refused == 0
-    assert table.squeezed > 400_000
+    assert table.overflows > 400_000
     now = 500_000
     for _ in range(3):
         now += 61 * SECOND
-        table.tidy(now)
-    squeezed = table.squeezed
+        table.evict_idle(now)
+    squeezed = table.overflows
     assert all(charge(table, f"later {number}", now) == 0 for number in range(900))
-    assert table.squeezed == squeezed
+    assert table.overflows == squeezed
 
 
 def test_memory_is_given_back_in_small_parts() -> None:
@@ -82,7 +82,7 @@ def test_memory_is_given_back_in_small_parts() -> None:
     sizes = []
     for _ in range(140):
         now += SECOND
-        table.tidy(now)
+        table.evict_idle(now)
         sizes.append(len(table))
     assert sizes[-1] == 0
     assert max(a - b for a, b in itertools.pairwise(sizes)) <= 5_000

@@ -14,7 +14,7 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.proxy.limits.window import DAY
 from smartgw.proxy.plugins.compress import MAX_ENCODERS, new_encoder
-from smartgw.transport.body_memory import BodyRoom
+from smartgw.transport.body_memory import BodyMemory
 
 MINUTE = Span.of(60)
 
@@ -41,10 +41,10 @@ def test_a_flood_of_callers_or_lengths_affects_no_other_tenant(lengths: int) -> 
     tables = TenantTables(1_000)
     for number in range(50_000):
         admits(tables, "noisy", number, Span.of(60 + number % lengths))
-    squeezed = tables.squeezed
+    squeezed = tables.overflows
     assert squeezed == 49_000
     assert all(admits(tables, "quiet", number, MINUTE) for number in range(500))
-    assert tables.squeezed == squeezed
+    assert tables.overflows == squeezed
 
 
 def test_an_idle_tenant_returns_its_windows() -> None:
@@ -53,7 +53,7 @@ def test_an_idle_tenant_returns_its_windows() -> None:
     for number in range(3_000):
         admits(tables, "noisy", number, Span.of(1 + number % 20))
     for second in range(70):
-        tables.tidy(second * SECOND)
+        tables.evict_idle(second * SECOND)
     assert len(tables) == 0
     assert tables.quota.available("quiet") == 1_000
     assert tables.overflow_quota.available("quiet") == overflow
@@ -67,7 +67,7 @@ def test_nobody_exceeds_a_limit_while_windows_overflow(steps: list[tuple[str, in
     now = 0
     for tenant, key, pause in steps:
         now += pause
-        tables.tidy(now)
+        tables.evict_idle(now)
         if admits(tables, tenant, key, MINUTE, now):
             assert now - last.get((tenant, key), -MINUTE.length) >= MINUTE.length
             last[tenant, key] = now
@@ -77,7 +77,7 @@ def test_nobody_exceeds_a_limit_while_windows_overflow(steps: list[tuple[str, in
 def test_budgets_in_memory_have_a_quota_per_tenant(
     monkeypatch: pytest.MonkeyPatch, refills: bool
 ) -> None:
-    monkeypatch.setattr(budgets, "MOST_QUOTAS", 100)
+    monkeypatch.setattr(budgets, "MAX_QUOTAS", 100)
     memory = MemoryBudgets(Table(MINUTE, 10))
 
     def charge(tenant: str, caller: int, now: int = DAY) -> type:
@@ -90,10 +90,10 @@ def test_budgets_in_memory_have_a_quota_per_tenant(
 
 
 def test_many_clients_of_one_tenant_leave_room_for_bodies() -> None:
-    room = BodyRoom(10_000)
-    taken = sum(room.take(f"client {number}", 100, "noisy") for number in range(200))
+    room = BodyMemory(10_000)
+    taken = sum(room.reserve(f"client {number}", 100, "noisy") for number in range(200))
     assert taken == 50
-    assert all(room.take("another client", 100, "quiet") for _ in range(15))
+    assert all(room.reserve("another client", 100, "quiet") for _ in range(15))
 
 
 def test_one_tenant_leaves_encoders() -> None:
@@ -110,9 +110,9 @@ def test_metric_labels_have_a_quota_per_tenant() -> None:
     for app_id in [*(f"noisy-{number}" for number in range(MAX_APPS + 1)), "quiet-shop"]:
         period = TrafficCounts()
         period.count(app_id, "host", 200, 0.1)
-        period.call((app_id, "key", 200, False, ""), [1, 1])
+        period.count_call((app_id, "key", 200, False, ""), [1, 1])
         for route in range(20):
-            period.choose(app_id, str(route), "hosts")
+            period.count_upstream(app_id, str(route), "hosts")
         counts.add(period, lambda _: True)
     apps = counts.read()
     assert apps[OTHER].requests.requests == 1

@@ -32,7 +32,7 @@ class Model:
         last = max(t for t, _ in self.charges if t // self.span.cell == cell)
         if cell == max(t for t, _ in self.charges) // self.span.cell:
             return last
-        return -(-last // self.span.place) * self.span.place
+        return -(-last // self.span.step) * self.span.step
 
     def used(self, now: int) -> int:
         """Drop expired charges and return the units in the window."""
@@ -286,7 +286,7 @@ def test_a_span_is_cut_into_cells_that_a_byte_can_count(seconds: float) -> None:
     """6.1: for any span, gaps and cell indexes each fit in a byte."""
     span = Span.of(seconds)
     assert span.length // span.cell + 2 <= 255
-    assert span.cell // span.place == 250
+    assert span.cell // span.step == 250
     assert span.cell <= max(span.length / 240 * 1.02, 250)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from smartgw.commands import main
 from smartgw.proxy.plugins.registry import PLUGINS, read_plugin
-from smartgw.proxy.plugins.scrypt import hash_password, matches
+from smartgw.proxy.plugins.scrypt import hash_password, verify_password
 from smartgw.routing.rules.document import RulesRefused
 
 HASH = hash_password(b"secret", bytes(16))
@@ -89,5 +89,5 @@ def test_a_hash(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[s
     monkeypatch.setattr("sys.stdin", io.StringIO("sésame\n"))
     assert main.main(["hash-password"]) == 0
     hashed = capsys.readouterr().out.strip()
-    assert matches("sésame".encode(), hashed)
-    assert not matches(b"sesame", hashed)
+    assert verify_password("sésame".encode(), hashed)
+    assert not verify_password(b"sesame", hashed)

@@ -10,7 +10,7 @@ import pytest
 
 from smartgw.proxy.worker.channel import (
     HIGH_WATER,
-    MOST_WAITING,
+    MAX_UNSENT_BYTES,
     Channel,
     Publication,
     Request,
@@ -40,7 +40,7 @@ async def fill(channel: Channel) -> int:
             while sent < 10_000:
                 channel.send(Request("apps", PART, sent))
                 sent += 1
-                await channel.room()
+                await channel.wait_writable()
     return sent
 
 
@@ -57,12 +57,12 @@ async def test_a_side_that_is_behind_leaves_no_room() -> None:
 
     there = await connected(theirs, take)
     here = await connected(ours, take)
-    there.behind(True)
-    there.behind(True)
+    there.set_reading_paused(True)
+    there.set_reading_paused(True)
     sent = await fill(here)
     assert sent * 16_000 < HIGH_WATER + (4 << 20)
     assert got == []
-    there.behind(False)
+    there.set_reading_paused(False)
     async with asyncio.timeout(PATIENCE):
         await all_there.wait()
     assert [message.number for message in got] == list(range(sent))
@@ -102,12 +102,12 @@ async def test_one_large_message_does_not_close_the_channel() -> None:
     received = asyncio.Queue[str]()
     there = await connected(theirs, lambda message: received.put_nowait(message.name))
     here = await connected(ours, lambda message: None, lambda: received.put_nowait("closed"))
-    here.send(Publication("trials", bytes(2 * MOST_WAITING)))
+    here.send(Publication("trials", bytes(2 * MAX_UNSENT_BYTES)))
     here.send(Publication("stats", None))
     async with asyncio.timeout(PATIENCE):
         assert [await received.get(), await received.get()] == ["trials", "stats"]
-        there.behind(True)
-        for _ in range(2 * MOST_WAITING // 16_000):
+        there.set_reading_paused(True)
+        for _ in range(2 * MAX_UNSENT_BYTES // 16_000):
             here.send(Publication("apps", PART))
         assert await received.get() == "closed", "a side that does not read is still given up"
     there.close()

@@ -21,11 +21,11 @@ def test_the_order_of_sigterm() -> None:
     assert drain.tick(109.9, 5) == []
     assert drain.tick(110.0, 5) == [DrainStep.STOP, DrainStep.RELEASE]
     assert drain.tick(127.9, 5) == []
-    assert drain.tick(128.0, 5) == [DrainStep.SEND_AWAY]
+    assert drain.tick(128.0, 5) == [DrainStep.CLOSE_IDLE]
     assert drain.tick(129.9, 1) == []
-    assert drain.tick(130.0, 1) == [DrainStep.CUT_SHORT]
+    assert drain.tick(130.0, 1) == [DrainStep.ABORT_REQUESTS]
     assert drain.tick(409.9, 1) == []
-    assert drain.tick(410.0, 1) == [DrainStep.CUT]
+    assert drain.tick(410.0, 1) == [DrainStep.ABORT_ALL]
     assert drain.tick(500.0, 0) == []
     assert drain.phase.value == "drained"
 
@@ -34,8 +34,8 @@ def test_streams_never_have_less_than_requests() -> None:
     """11.1: with `stream_drain_timeout = 0`, streams end together with requests."""
     drain = Drain(ProcessesConfig(stream_drain_timeout=0))
     drain.begin(0.0, wait=False)
-    assert drain.tick(19.9, 1) == [DrainStep.SEND_AWAY]
-    assert drain.tick(20.0, 1) == [DrainStep.CUT]
+    assert drain.tick(19.9, 1) == [DrainStep.CLOSE_IDLE]
+    assert drain.tick(20.0, 1) == [DrainStep.ABORT_ALL]
 
 
 def test_nobody_is_waited_for() -> None:
@@ -114,9 +114,9 @@ def test_any_order_of_calls(calls: list[tuple[str, float, int]]) -> None:
                 steps = drain.tick(now, connections)
         stopped = now if DrainStep.STOP in steps else stopped
         released = released or DrainStep.RELEASE in steps
-        if DrainStep.CUT_SHORT in steps:
+        if DrainStep.ABORT_REQUESTS in steps:
             assert now >= stopped + 20.0
-        if DrainStep.CUT in steps:
+        if DrainStep.ABORT_ALL in steps:
             assert now >= stopped + 300.0
         if DrainStep.RESUME in steps:
             assert before is not Phase.SERVING

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from smartgw.features.apps.queries import routing_update
 from smartgw.features.apps.records import register
-from smartgw.proxy.worker.channel import Frames, Publication, encode
+from smartgw.proxy.worker.channel import FrameDecoder, Publication, encode
 from smartgw.proxy.worker.topics import APPS, HOSTS, PART_BYTES, partition
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import AppUpdate, HostUpdate
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode as encode_record
 from smartgw.state.kinds import key_of
 from smartgw_hosts.ownership.clusters import MAX_BYTES, parse
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 def passed(value: T) -> T:
     """Return a published value as the other process receives it."""
-    (there,) = Frames().feed(encode(Publication("topic", value)))
+    (there,) = FrameDecoder().feed(encode(Publication("topic", value)))
     assert isinstance(there, Publication)
     return cast("T", there.value)
 
@@ -45,7 +45,7 @@ def test_messages_pass_however_they_are_cut(
     """11.1: messages survive any split."""
     messages = [Publication("x", part) for part in parts]
     stream = b"".join(map(encode, messages))
-    frames, got, place = Frames(), [], 0
+    frames, got, place = FrameDecoder(), [], 0
     while place < len(stream):
         size = data.draw(st.integers(1, len(stream) - place))
         got += frames.feed(stream[place : place + size])
@@ -133,10 +133,10 @@ def test_registered_apps_come_in_parts() -> None:
             sticky={"cookie": "sid"},
         )
     )
-    draft = Draft(Desired())
+    draft = Draft(ConfigState())
     for revision, app in enumerate(apps, 1):
-        draft.take(KeyValueEntry(key_of(app), encode_record(app), revision, 0.0))
-    desired, _ = draft.done(len(apps), "b")
+        draft.apply_entry(KeyValueEntry(key_of(app), encode_record(app), revision, 0.0))
+    desired, _ = draft.build(len(apps), "b")
     ids = [*(app.app_id for app in apps), "gone"]
     parts = [passed(part) for part in APPS.split(ids, partial(routing_update, desired))]
     assert len(parts) > 3

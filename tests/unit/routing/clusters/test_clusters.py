@@ -7,15 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.features.clusters.problems import directory_faults
+from smartgw.features.clusters.problems import directory_findings
 from smartgw.routing.clusters.view import (
-    FAULTS,
+    REJECTION_REASONS,
     ClusterView,
     Directory,
     Mode,
-    SourceFault,
+    SourceFailureReason,
 )
-from smartgw_hosts.ownership.clusters import ClusterList, ClusterListFault, parse
+from smartgw_hosts.ownership.clusters import ClusterList, ClusterListReason, parse
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from tests.support.reported_errors import told as faults_told
 
@@ -60,7 +60,7 @@ def test_a_list_gives_owners_peers_and_keys() -> None:
     """4.3: active and draining clusters are owners and peers, but gone clusters are not."""
     known = directory()
     clusters = listed("c1", "c2:draining", "c3:gone", affinity=False)
-    known.take(clusters, 100.0)
+    known.activate(clusters, 100.0)
     view = known.view
     assert view.mode is Mode.FRESH
     assert view.owner("shop") == clusters.owner("shop")
@@ -75,7 +75,7 @@ def test_a_list_gives_owners_peers_and_keys() -> None:
 def test_the_last_good_list_serves_for_the_grace() -> None:
     """4.4: an unreachable list is used for 30 s; its keys remain trusted afterward (4.3)."""
     known = directory()
-    known.take(listed("c1", "c2"), 100.0)
+    known.activate(listed("c1", "c2"), 100.0)
     known.failed(104.0)
     assert known.view.mode is Mode.GRACE
     assert known.view.owner("shop") is not None
@@ -91,7 +91,7 @@ def test_the_last_good_list_serves_for_the_grace() -> None:
     assert known.due is None
     known.failed(500.0)
     assert known.view is view
-    known.take(listed("c1", "c3"), 600.0)
+    known.activate(listed("c1", "c3"), 600.0)
     assert known.view.mode is Mode.FRESH
     assert known.view.keys == {"c3": (key(2),)}
 
@@ -99,13 +99,13 @@ def test_the_last_good_list_serves_for_the_grace() -> None:
 def test_a_list_that_is_confirmed_again_is_no_change() -> None:
     """4.6: a request keeps the view it started with, and equal lists are one view."""
     known = directory()
-    known.take(listed("c1", "c2"), 100.0)
+    known.activate(listed("c1", "c2"), 100.0)
     view = known.view
-    known.take(listed("c1", "c2"), 105.0)
+    known.activate(listed("c1", "c2"), 105.0)
     assert known.view is view
     assert known.changes == 1
     known.failed(110.0)
-    known.take(listed("c1", "c2"), 111.0)
+    known.activate(listed("c1", "c2"), 111.0)
     assert known.view == view
     assert known.changes == 1
 
@@ -113,10 +113,10 @@ def test_a_list_that_is_confirmed_again_is_no_change() -> None:
 def test_an_old_view_stays_as_it_was() -> None:
     """4.6: a joining or leaving cluster does not change the view that a request started with."""
     known = directory()
-    known.take(listed("c1", "c2"), 100.0)
+    known.activate(listed("c1", "c2"), 100.0)
     held = known.view
     owner = held.owner("shop")
-    known.take(listed("c1", "c3", "c4"), 101.0)
+    known.activate(listed("c1", "c3", "c4"), 101.0)
     assert held.owner("shop") == owner
     assert list(held.peers) == ["c2"]
     assert list(known.view.peers) == ["c3", "c4"]
@@ -126,8 +126,8 @@ def test_an_old_view_stays_as_it_was() -> None:
 def test_an_empty_answer_makes_owners_unknown_at_once(clusters: ClusterList) -> None:
     """4.4: a valid empty list makes owners unknown at once and replaces the keys (4.3)."""
     known = directory()
-    known.take(listed("c1", "c2"), 100.0)
-    known.take(clusters, 101.0)
+    known.activate(listed("c1", "c2"), 100.0)
+    known.activate(clusters, 101.0)
     assert known.view.mode is Mode.UNKNOWN
     assert known.view.owner("shop") is None
     assert known.view.clusters is not None
@@ -140,7 +140,7 @@ def test_an_empty_answer_makes_owners_unknown_at_once(clusters: ClusterList) -> 
 def test_a_list_is_as_old_as_its_source_says() -> None:
     """4.4: gateways that query each other cannot extend the grace period."""
     known = directory()
-    known.take(listed("c1", "c2"), 100.0, age=20.0)
+    known.activate(listed("c1", "c2"), 100.0, age=20.0)
     modes = []
     for now in (104.0, 110.0):
         known.failed(now)
@@ -153,7 +153,7 @@ def test_a_list_is_as_old_as_its_source_says() -> None:
 def test_a_stalled_gateway_forgets_nothing() -> None:
     """1.7, 4.4: a one-minute stall does not count as the list being unreachable."""
     known = directory()
-    known.take(listed("c1", "c2"), 100.0)
+    known.activate(listed("c1", "c2"), 100.0)
     known.tick(200.0)
     assert known.view.mode is Mode.FRESH
 
@@ -161,20 +161,20 @@ def test_a_stalled_gateway_forgets_nothing() -> None:
 def test_refusals_are_counted_by_reason() -> None:
     """4.3: every kind of list error has its own counter."""
     known = directory()
-    for fault in ClusterListFault:
-        known.refused(fault)
-    known.refused(SourceFault.TIMED_OUT)
+    for fault in ClusterListReason:
+        known.record_rejection(fault)
+    known.record_rejection(SourceFailureReason.TIMED_OUT)
     assert {r.value for r, count in known.counters.items() if count} == {
-        *ClusterListFault,
+        *ClusterListReason,
         "timed_out",
     }
-    assert set(known.counters) == set(FAULTS)
+    assert set(known.counters) == set(REJECTION_REASONS)
 
 
 def test_the_grace_is_a_setting() -> None:
     """4.4: the grace period is configurable and reloadable."""
     known = directory()
-    known.take(listed("c1"), 100.0)
+    known.activate(listed("c1"), 100.0)
     known.configure(5.0)
     known.failed(105.0)
     assert known.view.mode is Mode.UNKNOWN
@@ -200,10 +200,10 @@ def test_modes_are_a_function_of_what_came(steps: list[tuple[str, float, bool]])
         match step:
             case "take":
                 current, confirmed, failing = one if which else other, now, False
-                known.take(current, now)
+                known.activate(current, now)
             case "empty":
                 current, confirmed, failing = listed(), now, False
-                known.take(current, now)
+                known.activate(current, now)
             case "failed":
                 failing = True
                 known.failed(now)
@@ -240,7 +240,7 @@ def test_modes_are_a_function_of_what_came(steps: list[tuple[str, float, bool]])
 )
 def test_what_is_wrong_is_said(view: ClusterView, said: list[str]) -> None:
     """4.4: the mode is shown, and an unlisted cluster key is reported."""
-    lines = faults_told(directory_faults(view, key(1), "file", ""))
+    lines = faults_told(directory_findings(view, key(1), "file", ""))
     assert len(lines) == len(said)
     for line, part in zip(lines, said, strict=True):
         assert line.startswith("directory_")
@@ -253,6 +253,6 @@ def test_what_is_wrong_is_said(view: ClusterView, said: list[str]) -> None:
 def test_a_source_that_fails_is_named(mode: Mode, effect: str) -> None:
     """4.4, 17.1: the problem includes the cause and the current impact."""
     view = ClusterView(mode, "c1", listed("c1", "c2"))
-    (line,) = faults_told(directory_faults(view, None, "list.json", "list.json: not JSON"))
+    (line,) = faults_told(directory_findings(view, None, "list.json", "list.json: not JSON"))
     assert "cannot be read: list.json: not JSON." in line
     assert effect in line

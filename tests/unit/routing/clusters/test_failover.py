@@ -16,7 +16,7 @@ from smartgw.routing.clusters.failover import (
     Failover,
     NextAction,
     Outcome,
-    Place,
+    AttemptTarget,
     RetryBudget,
     RetryPlan,
     owner_elsewhere,
@@ -80,7 +80,7 @@ class Run:
         course = RetryPlan(self.failover, self.view, self.app, read=self.read)
         owner = owner_elsewhere(self.view, self.app)
         if owner is None:
-            course.after_local(until, made=self.local)
+            course.after_local(until, attempted=self.local)
             attempt = course.attempt
         else:
             attempt = course.to_owner(owner, until, now, local=self.local)
@@ -89,12 +89,12 @@ class Run:
             self.times.append(now)
             outcome = next(outcomes, Outcome.ANSWERED)
             now += self.step
-            course.end(outcome, now, spoke=outcome in (Outcome.ANSWERED, Outcome.FAILED))
-            self.then = course.then(outcome)
+            course.end(outcome, now, responded=outcome in (Outcome.ANSWERED, Outcome.FAILED))
+            self.then = course.next_action(outcome)
             if self.then is not NextAction.NEXT:
                 return self
             sent = outcome not in (Outcome.NOTHING, Outcome.REFUSED)
-            attempt = course.next(now, again=self.again, sent=sent)
+            attempt = course.next(now, replayable=self.again, sent=sent)
         return self
 
     @property
@@ -118,16 +118,16 @@ def test_a_write_that_failed_goes_to_no_other_cluster(app: str, failure: Outcome
 def test_a_write_without_an_owner_goes_on_until_a_host_has_begun(failure: Outcome) -> None:
     """13.17: peers are tried in the order of 5.2 while nothing was sent."""
     course = RetryPlan(Failover(), THREE, THEIRS, read=False, owned=False)
-    course.after_local(100 + TOTAL, made=False)
+    course.after_local(100 + TOTAL, attempted=False)
     asked = []
     for outcome in (Outcome.NOTHING, failure):
-        assert course.then(outcome) is (
+        assert course.next_action(outcome) is (
             NextAction.NEXT if outcome in (Outcome.NOTHING, Outcome.REFUSED) else NextAction.END
         )
         attempt = course.next(100)
         assert attempt is not None
         asked.append(attempt.cluster)
-        course.end(outcome, 100, spoke=True)
+        course.end(outcome, 100, responded=True)
     assert asked == [*Failover().order(THREE, THEIRS)]
 
 
@@ -181,10 +181,10 @@ def test_500_of_the_owners_or_the_local_app_is_an_answer(app: str, read: bool) -
     assert (run.asked, run.then) == (["c2", "c1"], NextAction.RETURN)
 
 
-@pytest.mark.parametrize("place", Place)
+@pytest.mark.parametrize("place", AttemptTarget)
 @pytest.mark.parametrize("table", [READ, WRITE])
 def test_of_a_suspended_app_nobody_else_is_asked(
-    table: dict[Place, dict[Outcome, NextAction]], place: Place
+    table: dict[AttemptTarget, dict[Outcome, NextAction]], place: AttemptTarget
 ) -> None:
     """5, row 7: a retired or suspended app gets a 503 without failover."""
     if place in table:
@@ -207,9 +207,9 @@ def test_past_the_deadline_nobody_is_asked() -> None:
 
 def test_every_outcome_has_its_meaning_everywhere() -> None:
     """5: the table is complete; writes have no peer row because they never fail over."""
-    assert set(READ) == set(Place)
-    assert set(WRITE) == {Place.LOCAL, Place.OWNER}
-    assert set(OWNERLESS_WRITE) == {Place.LOCAL, Place.PEER}
+    assert set(READ) == set(AttemptTarget)
+    assert set(WRITE) == {AttemptTarget.LOCAL, AttemptTarget.OWNER}
+    assert set(OWNERLESS_WRITE) == {AttemptTarget.LOCAL, AttemptTarget.PEER}
     for row in (*READ.values(), *WRITE.values(), *OWNERLESS_WRITE.values()):
         assert set(row) == set(Outcome)
 
@@ -243,15 +243,15 @@ def test_without_failover_the_first_failure_is_the_answer() -> None:
 def test_a_421_of_the_guard_is_followed_once() -> None:
     """4.8: on a marked 421 the newest list's owner gets the request, once."""
     course = RetryPlan(Failover(), THREE, OURS, read=False)
-    course.after_local(30.0, made=True)
-    assert course.then(Outcome.MISPLACED) is NextAction.FOLLOW
+    course.after_local(30.0, attempted=True)
+    assert course.next_action(Outcome.MISPLACED) is NextAction.FOLLOW
     newest = view_of("c2", "c3")
     newer = ClusterView(Mode.FRESH, "c1", newest.clusters)
     attempt = course.follow(newer, 30.0, 1.0)
     assert attempt is not None
-    assert attempt.place is Place.OWNER
+    assert attempt.target is AttemptTarget.OWNER
     assert attempt.cluster == course.intended == newer.owner(OURS)
-    assert course.then(Outcome.MISPLACED) is NextAction.END
+    assert course.next_action(Outcome.MISPLACED) is NextAction.END
     assert course.follow(newer, 30.0, 2.0) is None
     assert course.next(2.0) is None
 
@@ -260,18 +260,18 @@ def test_a_421_is_not_followed_to_ourselves_nor_into_the_unknown() -> None:
     """4.8: the client gets a 503 instead."""
     for view in (THREE, ClusterView(Mode.UNKNOWN, "c1")):
         course = RetryPlan(Failover(), THREE, OURS, read=False)
-        course.after_local(30.0, made=True)
+        course.after_local(30.0, attempted=True)
         assert course.follow(view, 30.0, 1.0) is None
     course = RetryPlan(Failover(), THREE, OURS, read=False)
-    course.after_local(30.0, made=True)
+    course.after_local(30.0, attempted=True)
     assert course.follow(ClusterView(Mode.FRESH, "c1", view_of("c2").clusters), 30.0, 30.0) is None
 
 
 def test_the_421_of_a_forward_is_not_followed() -> None:
     """4.8: a forwarded request that gets a 421 results in a 503."""
     assert (
-        READ[Place.OWNER][Outcome.MISPLACED]
-        is WRITE[Place.OWNER][Outcome.MISPLACED]
+        READ[AttemptTarget.OWNER][Outcome.MISPLACED]
+        is WRITE[AttemptTarget.OWNER][Outcome.MISPLACED]
         is NextAction.END
     )
 
@@ -284,16 +284,16 @@ def test_nobody_loses_a_request_for_nothing() -> None:
     failover = Failover()
     course = RetryPlan(failover, THREE, THEIRS, read=True)
     course.to_owner("c2", 30.0, 0.0, local=True)
-    assert course.others(4.0, again=True, sent=True)
-    assert not course.others(4.0, again=False, sent=True)
-    assert not course.others(30.0, again=True, sent=True)
+    assert course.has_next(4.0, replayable=True, sent=True)
+    assert not course.has_next(4.0, replayable=False, sent=True)
+    assert not course.has_next(30.0, replayable=True, sent=True)
     while failover.budget(THEIRS).take(4.0):
         pass
-    assert not course.others(4.0, again=True, sent=True)
-    assert course.others(4.0, again=True, sent=False)
+    assert not course.has_next(4.0, replayable=True, sent=True)
+    assert course.has_next(4.0, replayable=True, sent=False)
     alone = RetryPlan(failover, view_of("c1", "c2"), THEIRS, read=True)
     alone.to_owner("c2", 30.0, 0.0, local=False)
-    assert not alone.others(4.0, again=True, sent=True)
+    assert not alone.has_next(4.0, replayable=True, sent=True)
 
 
 # ---- 5.2: order, breaker, budget ----
@@ -388,7 +388,7 @@ def test_a_peer_that_stopped_answering_is_set_aside() -> None:
     aside = [breaker.end(era, 4.0, "a", Outcome.SILENT, False) for era in eras]
     assert aside == [False, False, False, False, True]
     assert not breaker.admits(4.5)
-    breaker.heard()
+    breaker.record_response()
     assert breaker.admits(4.5)
 
 
@@ -398,7 +398,7 @@ def test_a_slow_trial_does_not_keep_a_peer_aside() -> None:
     _fail(breaker, 0.0, 5)
     era = breaker.begin(1.0, "a")
     assert not breaker.admits(2.0)
-    breaker.heard()
+    breaker.record_response()
     assert breaker.admits(3.0)
     assert not breaker.end(era, 50.0, "a", Outcome.TIMED_OUT, False)
     assert breaker.admits(50.0)
@@ -431,7 +431,7 @@ def test_a_write_finds_its_owner_as_soon_as_it_is_back_and_piles_up_nowhere() ->
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
-    assert failover.aside() == ("c2",)
+    assert failover.open_circuits() == ("c2",)
     assert Run([], failover=failover).play().asked == ["c1"]
     courses = {}
     for app in [THEIRS, "another", "a third"] * 20:
@@ -439,8 +439,8 @@ def test_a_write_finds_its_owner_as_soon_as_it_is_back_and_piles_up_nowhere() ->
         if course.to_owner("c2", 130.0, 100.1, local=True) is not None:
             courses[course] = app
     assert len(courses) == 8
-    next(iter(courses)).end(Outcome.ANSWERED, 100.2, spoke=True)
-    assert failover.aside() == ()
+    next(iter(courses)).end(Outcome.ANSWERED, 100.2, responded=True)
+    assert failover.open_circuits() == ()
     assert Run([], failover=failover).play().asked == ["c2"]
 
 
@@ -459,7 +459,7 @@ def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
     assert len(writes("well")) == 4
     assert not writes("another")
     for course in hanging[:2]:
-        course.end(Outcome.TIMED_OUT, 130.0, spoke=False)
+        course.end(Outcome.TIMED_OUT, 130.0, responded=False)
     assert len(writes("another")) == 2
 
 
@@ -478,7 +478,7 @@ def test_breakers_of_clusters_that_left_are_forgotten() -> None:
     for n in range(5):
         failover.breaker(f"x{n}")
     failover.breaker("c2")
-    failover.keep(THREE)
+    failover.prune(THREE)
     assert list(failover._breakers) == ["c2"]
 
 
@@ -570,9 +570,9 @@ def test_whatever_happens(runs: Sequence[Run]) -> None:
         until = run.began + TOTAL
         for attempt, now in zip(run.attempts, run.times, strict=True):
             assert now < until
-            if attempt.place is Place.OWNER:
+            if attempt.target is AttemptTarget.OWNER:
                 assert attempt.cluster == intended
-        if run.then is NextAction.RETURN and run.attempts[-1].place is Place.PEER:
+        if run.then is NextAction.RETURN and run.attempts[-1].target is AttemptTarget.PEER:
             assert run.read
 
 

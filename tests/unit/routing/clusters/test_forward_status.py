@@ -4,20 +4,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.errors import ANSWERS, Reason
-from smartgw.routing.clusters.forward_status import NOTHING, ForwardStatus, line, parse
+from smartgw.base.errors import ERROR_SPECS, Reason
+from smartgw.routing.clusters.forward_status import NO_FORWARD_STATUS, ForwardStatus, line, parse
 
 _NAME = b"x-smartgw-answer: "
 
 
 @given(
-    st.sampled_from([reason for reason in Reason if ANSWERS[reason].status in (502, 503, 504)]),
+    st.sampled_from([reason for reason in Reason if ERROR_SPECS[reason].status in (502, 503, 504)]),
     st.sampled_from((b"none", b"partial", b"full")),
     st.none() | st.sampled_from(("none", "0123456789abcdef")),
 )
 def test_a_failure_comes_out_as_it_went_in(reason: Reason, sent: bytes, epoch: str | None) -> None:
     """4.7: a gateway's 502, 503 and 504 are tagged, as is a differing epoch (4.6)."""
-    status = ANSWERS[reason].status
+    status = ERROR_SPECS[reason].status
     told = line(reason, status, sent, epoch)
     assert told is not None
     assert parse(told.removeprefix(_NAME), status) == ForwardStatus(reason, sent, epoch is not None)
@@ -26,7 +26,7 @@ def test_a_failure_comes_out_as_it_went_in(reason: Reason, sent: bytes, epoch: s
 @pytest.mark.parametrize("reason", [Reason.RESERVED_PATH, Reason.BAD_REQUEST, None])
 def test_what_is_no_failure_is_not_tagged(reason: Reason | None) -> None:
     """4.7: other responses are not tagged."""
-    status = 500 if reason is None else ANSWERS[reason].status
+    status = 500 if reason is None else ERROR_SPECS[reason].status
     assert line(reason, status, b"none", None) is None
     assert line(reason, status, b"none", "0123456789abcdef") == _NAME + b"epoch=0123456789abcdef"
 
@@ -34,7 +34,7 @@ def test_what_is_no_failure_is_not_tagged(reason: Reason | None) -> None:
 def test_the_apps_own_503_is_not_tagged() -> None:
     """4.7: only failures that the gateway generates are tagged."""
     assert line(None, 503, b"full", None) is None
-    assert parse(None, 503) == NOTHING
+    assert parse(None, 503) == NO_FORWARD_STATUS
 
 
 def test_a_reason_of_a_later_version_is_a_failure_all_the_same() -> None:
@@ -56,7 +56,7 @@ def test_no_bytes_raise(value: bytes) -> None:
 )
 def test_what_is_not_the_form_says_nothing(value: bytes) -> None:
     """4.7: malformed value is ignored."""
-    assert parse(value, 502) == NOTHING
+    assert parse(value, 502) == NO_FORWARD_STATUS
 
 
 @pytest.mark.parametrize(

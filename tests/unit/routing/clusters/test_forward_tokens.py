@@ -23,7 +23,7 @@ from smartgw.routing.clusters.forward_tokens import (
     verify,
 )
 from smartgw.routing.consumer import Consumer, ConsumerKind
-from smartgw.routing.rules.document import SomeHosts
+from smartgw.routing.rules.document import HostSubset
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.paths import DATA_DIR
 from tests.support.raw_peer import altered, said, sign
@@ -58,7 +58,7 @@ _RECEIVER = _ring("c2", _C2, c1=(_C1,), c3=(_C3,))
 
 
 def _key(ring: Keyring, peer: str, place: int = 0) -> PairKey:
-    key = ring.sent_under(peer, ring.offers(peer)[place])
+    key = ring.sending_key(peer, ring.offers(peer)[place])
     assert key is not None
     return key
 
@@ -80,7 +80,7 @@ _globs = st.one_of(
     .map(tuple)
     .filter(lambda glob: glob != (b"", b"")),
 )
-_some = st.builds(SomeHosts, version=_globs, region=_globs)
+_some = st.builds(HostSubset, version=_globs, region=_globs)
 _without = st.lists(_some, max_size=4).map(tuple)
 _texts = st.text(st.characters(exclude_categories=("Cs", "Cc")), max_size=256)
 _marks = st.builds(
@@ -98,7 +98,7 @@ _marks = st.builds(
     time_ms=st.integers(_NOW - MAX_AGE_MS, _NOW + MAX_AGE_MS),
     remaining_ms=st.integers(0, MAX_REMAINING_MS),
     counter=st.integers(7, MAX_COUNTER),
-    hosts=st.one_of(st.none(), st.builds(SomeHosts, _globs, _globs, _without)),
+    hosts=st.one_of(st.none(), st.builds(HostSubset, _globs, _globs, _without)),
     consumer=st.one_of(
         st.none(), st.builds(Consumer, st.sampled_from(ConsumerKind), _texts, _texts, _texts)
     ),
@@ -183,7 +183,7 @@ def test_a_vector(vector: dict[str, Any]) -> None:
         *ends,
         TokenKind(vector["kind"]),
         scheme=vector["scheme"].encode(),
-        hosts=SomeHosts(version, region) if "hosts" in vector else None,
+        hosts=HostSubset(version, region) if "hosts" in vector else None,
         consumer=None
         if caller is None
         else Consumer(
@@ -197,7 +197,7 @@ def test_a_vector(vector: dict[str, Any]) -> None:
     value = vector["value"].encode()
     assert key.key_id.hex() == vector["key_id"]
     assert sign(key, mark, *at, nonce) == value
-    assert key.link_tag(bytes.fromhex(vector["sender_nonce"]), nonce).hex() == vector["link_tag"]
+    assert key.handshake_tag(bytes.fromhex(vector["sender_nonce"]), nonce).hex() == vector["link_tag"]
     ring = Keyring(ends[1], [theirs], {ends[0]: [mine.public_key]})
     before = vector["counter"] - 1
     assert said(verify(value, ring, *at, nonce, before, vector["time_ms"])) == said(mark)
@@ -248,7 +248,7 @@ def test_a_mark_without_chosen_hosts_is_as_it_was() -> None:
     raw = base64.b64decode(_VALUE)
     assert raw[0] == 1
     chosen = base64.b64decode(
-        sign(_key(_SENDER, "c2"), altered(_MARK, hosts=SomeHosts()), *_AT, _NONCE)
+        sign(_key(_SENDER, "c2"), altered(_MARK, hosts=HostSubset()), *_AT, _NONCE)
     )
     assert (chosen[0], chosen[1:-20], chosen[-20:-16]) == (2, raw[1:-16], b"\x01*\x01*")
 
@@ -339,7 +339,7 @@ def test_a_mark_for_another_is_refused_though_its_tag_is_good() -> None:
     value = sign(as_c9, altered(_MARK, audience="c9"), *_AT, _NONCE)
 
     class Mistaken(Keyring):
-        def received_under(self, name: bytes) -> PairKey | None:
+        def receiving_key(self, name: bytes) -> PairKey | None:
             return as_c9 if name == as_c9.key_id else None
 
     ring = Mistaken("c2", [_C2], {"c1": [_C1.public_key]})
@@ -381,12 +381,12 @@ def test_an_address_has_one_form() -> None:
 def test_both_ends_have_the_same_key_and_each_direction_its_own() -> None:
     """4.5: both clusters derive each direction's key from their identities alone."""
     there = _key(_SENDER, "c2")
-    at_receiver = _RECEIVER.received_under(there.key_id)
+    at_receiver = _RECEIVER.receiving_key(there.key_id)
     assert at_receiver is not None
-    assert at_receiver.mark_tag(b"x") == there.mark_tag(b"x")
+    assert at_receiver.token_tag(b"x") == there.token_tag(b"x")
     back = _key(_RECEIVER, "c1")
     assert back.key_id != there.key_id
-    assert back.mark_tag(b"x") != there.mark_tag(b"x")
+    assert back.token_tag(b"x") != there.token_tag(b"x")
 
 
 def test_a_mark_cannot_be_turned_back_at_its_sender() -> None:
@@ -399,21 +399,21 @@ def test_a_key_is_bound_to_the_ids() -> None:
     one = pair_key("c1", "c2", _C1, _C2.public_key, sending=True)
     other = pair_key("c", "1c2", _C1, _C2.public_key, sending=True)
     assert one.key_id != other.key_id
-    assert one.mark_tag(b"x") != other.mark_tag(b"x")
+    assert one.token_tag(b"x") != other.token_tag(b"x")
 
 
 def test_a_link_is_proven_by_the_receivers_key_over_both_nonces() -> None:
     """4.5: the receiver proves that it is the intended cluster."""
     key = _key(_SENDER, "c2")
-    receiver = _RECEIVER.received_under(key.key_id)
+    receiver = _RECEIVER.receiving_key(key.key_id)
     assert receiver is not None
-    tag = receiver.link_tag(b"s" * 16, _NONCE)
-    assert key.proves_link(b"s" * 16, _NONCE, tag)
-    assert not key.proves_link(b"t" * 16, _NONCE, tag)
-    assert not key.proves_link(b"s" * 16, b"t" * 16, tag)
-    assert not key.proves_link(b"s" * 16, _NONCE, tag[:-1])
-    assert not key.proves_link(b"s" * 16, _NONCE, b"")
-    assert not _key(_SENDER, "c3").proves_link(b"s" * 16, _NONCE, tag)
+    tag = receiver.handshake_tag(b"s" * 16, _NONCE)
+    assert key.verify_handshake(b"s" * 16, _NONCE, tag)
+    assert not key.verify_handshake(b"t" * 16, _NONCE, tag)
+    assert not key.verify_handshake(b"s" * 16, b"t" * 16, tag)
+    assert not key.verify_handshake(b"s" * 16, _NONCE, tag[:-1])
+    assert not key.verify_handshake(b"s" * 16, _NONCE, b"")
+    assert not _key(_SENDER, "c3").verify_handshake(b"s" * 16, _NONCE, tag)
 
 
 def test_keys_are_replaced_without_a_gap() -> None:
@@ -428,9 +428,9 @@ def test_keys_are_replaced_without_a_gap() -> None:
     assert len(sender.offers("c2")) == 2
     for holds in ((_C2,), (_SPARE,), (_C2, _SPARE)):
         receiver = _ring("c2", *holds, c1=(_C1,))
-        known = [name for name in sender.offers("c2") if receiver.received_under(name)]
+        known = [name for name in sender.offers("c2") if receiver.receiving_key(name)]
         assert len(known) == len(holds)
-        key = sender.sent_under("c2", known[0])
+        key = sender.sending_key("c2", known[0])
         assert key is not None
         assert said(_unseal(sign(key, _MARK, *_AT, _NONCE), receiver)) == said(_MARK)
 
@@ -449,8 +449,8 @@ def test_a_new_list_keeps_the_work_of_the_last() -> None:
     """4.3: frequent list changes do not repeat key derivation."""
     key = _key(_SENDER, "c2")
     after = _ring("c1", _C1, before=_SENDER, c2=(_C2,))
-    assert after.sent_under("c2", key.key_id) is key
-    assert after.sent_under("c3", key.key_id) is None
+    assert after.sending_key("c2", key.key_id) is key
+    assert after.sending_key("c3", key.key_id) is None
 
 
 def test_a_cluster_has_no_key_with_itself() -> None:

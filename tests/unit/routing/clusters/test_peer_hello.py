@@ -57,9 +57,9 @@ def test_both_ends_know_each_other_and_the_nonce() -> None:
     sender, told = _answer(_question())
     link = finish(told, _SENDER, "c2", _ASKED)
     assert isinstance(link, Handshake)
-    assert (sender, link.nonce, link.time_ms, link.kept) == ("c1", _GIVEN, _NOW, 75)
+    assert (sender, link.nonce, link.time_ms, link.idle_timeout) == ("c1", _GIVEN, _NOW, 75)
     assert (link.key.sender, link.key.receiver) == ("c1", "c2")
-    assert link.key is _SENDER.sent_under("c2", *_SENDER.offers("c2"))
+    assert link.key is _SENDER.sending_key("c2", *_SENDER.offers("c2"))
     assert hello(_SENDER, "c4", _ASKED) is None
 
 
@@ -115,7 +115,7 @@ def test_keys_are_replaced_with_overlap(mine: Identity, theirs: Identity) -> Non
     told = _answer(_question(sender), receiver)[1]
     link = finish(told, sender, "c2", _ASKED)
     assert isinstance(link, Handshake)
-    assert receiver.received_under(link.key.key_id) is not None
+    assert receiver.receiving_key(link.key.key_id) is not None
 
 
 @pytest.mark.parametrize(("kept", "told"), [(0.5, 1), (75.9, 75), (1e9, 65_535)])
@@ -123,7 +123,7 @@ def test_the_keep_alive_is_told_in_seconds(kept: float, told: int) -> None:
     """4.5: the sender ends idle connections before the receiver does."""
     link = finish(_answer(_question(), kept=kept)[1], _SENDER, "c2", _ASKED)
     assert isinstance(link, Handshake)
-    assert link.kept == told
+    assert link.idle_timeout == told
 
 
 def test_more_keys_than_two_clusters_can_have_are_malformed() -> None:

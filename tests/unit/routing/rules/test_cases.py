@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.apps.route_analysis import hidden_routes
+from smartgw.features.apps.route_analysis import shadowed_routes
 from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import FoundRoute, RouteTable
@@ -65,7 +65,7 @@ def test_requests_get_their_route() -> None:
 def test_faults_are_told_where_they_are(case: dict[str, Any]) -> None:
     """15.8: each error has a pointer and a fix, and shadowed routes are reported."""
     if case["at"] is None:
-        assert hidden_routes(RouteTable("shop", read(case["rules"]))) == case["hidden"]
+        assert shadowed_routes(RouteTable("shop", read(case["rules"]))) == case["hidden"]
         return
     with pytest.raises(RulesRefused) as refused:
         read(case["rules"])

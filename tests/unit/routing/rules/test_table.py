@@ -20,7 +20,7 @@ from smartgw.proxy.app_rules import read
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.paths import decoded
-from smartgw.routing.rules.table import FoundRoute, Missing, RouteTable
+from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
 from smartgw.routing.table import AppUpdate
 from tests.e2e.drills import lax_paths
 from tests.support.rule_strategies import REQUESTS, ROUTES
@@ -161,7 +161,7 @@ def test_no_spelling_is_a_way_around_a_guard() -> None:
         found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path, [])
         if lax_paths.is_guarded(path):
             guarded += 1
-            assert found == Missing(Reason.AMBIGUOUS_PATH) or (
+            assert found == RouteMiss(Reason.AMBIGUOUS_PATH) or (
                 isinstance(found, FoundRoute) and found.route.plugins
             ), path
     assert guarded > 1_000
@@ -180,7 +180,7 @@ def test_a_path_with_too_many_readings_is_refused() -> None:
     """15.7: the time spent analyzing a path is bounded."""
     path = "/%" + "25" * 1_000 + "41"
     found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path.encode(), [])
-    assert found == Missing(Reason.AMBIGUOUS_PATH)
+    assert found == RouteMiss(Reason.AMBIGUOUS_PATH)
 
 
 def test_a_literal_path_with_dots_is_not_rewritten() -> None:
@@ -191,7 +191,7 @@ def test_a_literal_path_with_dots_is_not_rewritten() -> None:
     ]
     table = RouteTable("shop", read({"routes": routes, "literal_paths": True}))
     assert isinstance(table.find(b"GET", b"x", b"", b"/a/../c", []), FoundRoute)
-    assert table.find(b"GET", b"x", b"", b"/b/../c", []) == Missing(Reason.AMBIGUOUS_PATH)
+    assert table.find(b"GET", b"x", b"", b"/b/../c", []) == RouteMiss(Reason.AMBIGUOUS_PATH)
     assert isinstance(table.find(b"GET", b"x", b"", b"/b/c", []), FoundRoute)
 
 
@@ -200,16 +200,16 @@ def test_a_request_with_too_many_values_is_refused() -> None:
     routes = [{"name": f"r{n}", "match": [{"cookies": {"id": f"*{n}-*"}}]} for n in range(1_000)]
     table = RouteTable("shop", read({"routes": routes}))
     few, many = (b"Cookie: " + b"; ".join(b"id=%d" % n for n in range(n)) for n in (20, 1_000))
-    assert table.find(b"GET", b"x", b"", b"/", [few]) == Missing(Reason.NO_ROUTE)
-    assert table.find(b"GET", b"x", b"", b"/", [many]) == Missing(Reason.HEADERS_TOO_LARGE)
+    assert table.find(b"GET", b"x", b"", b"/", [few]) == RouteMiss(Reason.NO_ROUTE)
+    assert table.find(b"GET", b"x", b"", b"/", [many]) == RouteMiss(Reason.HEADERS_TOO_LARGE)
 
 
 def test_rules_that_cannot_be_read_let_nobody_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     """15.7: their guards are unknown; other apps must not be affected."""
     update = AppUpdate("shop", None, (), AppPolicy(), b'{"plugins": []}')
-    tables = [app_rules.ruled(replace(update, rules=rules)).policy.rules for rules in (b"", b"{}")]
+    tables = [app_rules.with_compiled_rules(replace(update, rules=rules)).policy.rules for rules in (b"", b"{}")]
     monkeypatch.setattr(app_rules, "read", lambda _: 1 // 0)
-    tables.append(app_rules.ruled(update).policy.rules)
+    tables.append(app_rules.with_compiled_rules(update).policy.rules)
     assert [table and table.readable for table in tables] == [False, True, False]
 
 
@@ -265,7 +265,7 @@ def guarding(match: dict[str, Any], **more: Any) -> RouteTable:
 def test_a_host_may_be_lax_in_one_way_only(path: bytes) -> None:
     """15.7: a single normalization step may reach a guarded path that all steps together miss."""
     table = guarding({"path": "/users/{id}/admin"})
-    assert table.find(b"GET", b"x", b"", path, []) == Missing(Reason.AMBIGUOUS_PATH)
+    assert table.find(b"GET", b"x", b"", path, []) == RouteMiss(Reason.AMBIGUOUS_PATH)
 
 
 @pytest.mark.parametrize("literal", [False, True])
@@ -273,7 +273,7 @@ def test_a_method_in_small_letters_avoids_no_guard(literal: bool) -> None:
     """15.7: Flask, Django and aiohttp treat `post` as POST."""
     table = guarding({"prefix": "/a", "methods": ["POST"]}, literal_paths=literal)
     for path in (b"/a",) if literal else (b"/a", b"/A"):
-        assert table.find(b"Post", b"x", b"", path, []) == Missing(Reason.BAD_REQUEST)
+        assert table.find(b"Post", b"x", b"", path, []) == RouteMiss(Reason.BAD_REQUEST)
     assert isinstance(table.find(b"post", b"x", b"", b"/b", []), FoundRoute)
     assert isinstance(table.find(b"get", b"x", b"", b"/a", []), FoundRoute)
 
@@ -283,7 +283,7 @@ def test_a_long_value_counts_as_many() -> None:
     routes = [{"name": f"r{n}", "match": [{"headers": {"a": f"*a{n}a*"}}]} for n in range(1_000)]
     table = RouteTable("shop", read({"routes": routes}))
     for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEADERS_TOO_LARGE)):
-        assert table.find(b"GET", b"x", b"", b"/", [b"a: " + b"a" * size]) == Missing(reason)
+        assert table.find(b"GET", b"x", b"", b"/", [b"a: " + b"a" * size]) == RouteMiss(reason)
 
 
 def test_many_patterns_and_many_readings_do_not_multiply() -> None:
@@ -294,7 +294,7 @@ def test_many_patterns_and_many_readings_do_not_multiply() -> None:
     table = RouteTable("shop", read({"routes": [*routes, closed]}))
     assert isinstance(table.find(b"GET", b"x", b"", b"/a" * 9 + b"/%41", []), FoundRoute)
     many = b"/a" * 9 + b"/%" + b"25" * 50
-    assert table.find(b"GET", b"x", b"", many, []) == Missing(Reason.HEADERS_TOO_LARGE)
+    assert table.find(b"GET", b"x", b"", many, []) == RouteMiss(Reason.HEADERS_TOO_LARGE)
 
 
 def test_a_browser_is_not_refused_by_a_thousand_texts_with_stars() -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from smartgw.base.source_lines import SourceLines
 from smartgw.commands import main
-from smartgw.features.apps.route_analysis import advice_on
-from smartgw.proxy.app_rules import read, ruled
+from smartgw.features.apps.route_analysis import route_warnings
+from smartgw.proxy.app_rules import read, with_compiled_rules
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import RouteTable
@@ -64,7 +64,7 @@ def test_rejected_at_write_time(rules: dict[str, Any]) -> None:
     with pytest.raises(RulesRefused):
         read(rules)
     update = AppUpdate("app", None, (), DEFAULT_POLICY, rules=json.dumps(rules).encode())
-    stored = ruled(update).policy.rules
+    stored = with_compiled_rules(update).policy.rules
     assert stored is not None
     assert stored.readable == (rules in ONCE_ACCEPTED)
 
@@ -78,7 +78,7 @@ def test_ordinary_values_need_no_escaping(value: str) -> None:
 
 def test_advice_for_a_redirect_that_drops_the_query() -> None:
     for to, count in (("/new{rest}", 1), ("/new{rest}{query}", 0), ("/new", 0)):
-        assert len([*advice_on(RouteTable("a", read(plugin("redirect", to=to))))]) == count
+        assert len([*route_warnings(RouteTable("a", read(plugin("redirect", to=to))))]) == count
 
 
 TOML = '''\

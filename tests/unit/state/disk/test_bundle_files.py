@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.commands.main import main
 from smartgw.features.apps.records import App, RulesHead
-from smartgw.state.desired import Desired
+from smartgw.state.desired import ConfigState
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
 from smartgw.state.disk.cache import bundle_of
 from smartgw.state.kinds import key_of
@@ -42,7 +42,7 @@ def test_a_missing_plugin_and_a_length_too_large(
 ) -> None:
     """16.6: covers the first and last checks."""
     records = App("shop"), RulesHead("shop", b'{"plugins":[{"python":{"file":"a.py"}}]}')
-    desired = Desired().after({key_of(record): record for record in records})[0]
+    desired = ConfigState().with_change({key_of(record): record for record in records})[0]
     data, file = bundle_of(desired, BundleScope("c", "g", ALL_TENANTS), 1.0, SIGNER), tmp_path / "b"
     check = ["bundles", "check", str(file), "--plugins", str(tmp_path)]
     file.write_bytes(data)

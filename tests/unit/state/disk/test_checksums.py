@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.apps.records import App, app_key
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
 from smartgw.state.disk.bundle import Checksums
 from smartgw.state.kinds import encode
 
@@ -37,8 +37,8 @@ def test_the_way_to_the_records_does_not_count(
     checksums = Checksums()
     for name, numbers, value in steps:
         change = {f"{name}.{number}": value for number in numbers}
-        after = checksums.changed(change)
-        assert after.differing(checksums) == sorted(k for k in change if values.get(k) != value)
+        after = checksums.with_changes(change)
+        assert after.differing_keys(checksums) == sorted(k for k in change if values.get(k) != value)
         values = {key: one for key, one in (values | change).items() if one is not None}
         assert after.version == plain_version(values)
         assert [*after] == sorted(values)
@@ -49,10 +49,10 @@ def test_the_way_to_the_records_does_not_count(
 def test_a_state_has_the_version_of_its_records_in_any_order_of_asking() -> None:
     """16.5: revisions are ignored, and an older state keeps its version."""
     key, value = app_key("shop"), encode(App("shop"))
-    states = [Desired()]
+    states = [ConfigState()]
     for revision, written in enumerate((value, None, value), 1):
         draft = Draft(states[-1])
-        draft.take(KeyValueEntry(key, written, revision, 1.0))
-        states.append(draft.done(revision, "bucket")[0])
+        draft.apply_entry(KeyValueEntry(key, written, revision, 1.0))
+        states.append(draft.build(revision, "bucket")[0])
     versions = [plain_version({}), plain_version({key: value})] * 2
     assert [one.version for one in states + states[::-1]] == versions + versions[::-1]

@@ -9,17 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.apps.records import app_key, register
-from smartgw.state.desired import Desired, Draft, KeyValueEntry
+from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
 from smartgw.state.disk import cache
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     BundleScope,
-    FileFault,
+    FileRejectReason,
     HighestSeen,
     SnapshotRefused,
     read_bundle,
 )
-from smartgw.state.disk.cache import ENTRY, LastDesired, bundle_of, read
+from smartgw.state.disk.cache import JOURNAL_ENTRY_FORMAT, StateFileWriter, bundle_of, read
 from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of, seed_file
@@ -38,27 +38,27 @@ VALUES = {
 }
 
 
-def state(values: dict[str, bytes]) -> Desired:
+def state(values: dict[str, bytes]) -> ConfigState:
     """Build the state from a bucket with the given values."""
-    draft = Draft(Desired())
+    draft = Draft(ConfigState())
     for revision, (key, value) in enumerate(values.items(), 3):
-        draft.take(KeyValueEntry(key, value, revision, 1_800_000_000.123456 + revision))
-    return draft.done(len(values) + 9, "2026-01-01T00:00:00.123456789Z")[0]
+        draft.apply_entry(KeyValueEntry(key, value, revision, 1_800_000_000.123456 + revision))
+    return draft.build(len(values) + 9, "2026-01-01T00:00:00.123456789Z")[0]
 
 
-STATE = replace(state(VALUES), lift=100)
+STATE = replace(state(VALUES), generation_offset=100)
 SCOPE = BundleScope("c1", "gw-1", ALL_TENANTS)
 DATA = bundle_of(STATE, SCOPE, 1_800_000_000.5, OURS)
 
 
-def fault(data: bytes, seen: int = 0, changes: bytes = b"") -> FileFault:
+def fault(data: bytes, seen: int = 0, changes: bytes = b"") -> FileRejectReason:
     with pytest.raises(SnapshotRefused) as refused:
         read(data, changes, HighestSeen(seen), "c1", OURS.public_key)
     assert str(refused.value).isprintable()
     return refused.value.fault
 
 
-def facts(one: Desired) -> object:
+def facts(one: ConfigState) -> object:
     """Return the parts of a state that must survive a restart."""
     numbers = one.digest, one.revision, one.generation, one.bucket, one.skipped, one.newer
     return dict(one.records.items()), dict(one.claims.items()), numbers
@@ -72,20 +72,20 @@ class Disk:
         self.desired = STATE
         self.kept = self.process()
 
-    def process(self) -> LastDesired:
+    def process(self) -> StateFileWriter:
         seed = seed_file(self.folder / "cluster.seed", "the cluster")
-        return LastDesired(self.folder, SCOPE, seed, lambda: self.desired)
+        return StateFileWriter(self.folder, SCOPE, seed, lambda: self.desired)
 
     def change(self, key: str, value: bytes | None) -> None:
         draft, revision = Draft(self.desired), self.desired.revision + 1
-        draft.take(KeyValueEntry(key, value, revision, 5.0))
-        self.desired = draft.done(revision, self.desired.bucket)[0]
-        self.kept.keep(1_800_000_001.0)
+        draft.apply_entry(KeyValueEntry(key, value, revision, 5.0))
+        self.desired = draft.build(revision, self.desired.bucket)[0]
+        self.kept.flush(1_800_000_001.0)
 
     def restarted(self) -> object:
         process = self.process()
         found = process.read()
-        return process.folder.refused if found is None else facts(found.desired)
+        return process.folder.refused if found is None else facts(found.state)
 
     @property
     def changes(self) -> Path:
@@ -96,7 +96,7 @@ class Disk:
 @pytest.fixture
 def disk(tmp_path: Path) -> Disk:
     made = Disk(tmp_path)
-    made.kept.keep(1_800_000_000.5)
+    made.kept.flush(1_800_000_000.5)
     return made
 
 
@@ -111,7 +111,7 @@ def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
         disk.change(key, value)
         assert disk.restarted() == facts(disk.desired)
     assert (disk.folder / "desired").read_bytes() == DATA
-    disk.kept.make()(1_800_000_002.0)
+    disk.kept.prepare_write()(1_800_000_002.0)
     bundle = read_bundle((disk.folder / "desired").read_bytes(), [OURS.public_key])
     assert bundle.head.version == disk.desired.version
     assert disk.restarted() == facts(disk.desired)
@@ -119,8 +119,8 @@ def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
 
 def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     """16.8: once the changes outgrow their bundle, a new bundle replaces both."""
-    monkeypatch.setattr(cache, "_LEAST_ROOM", 0)
-    disk.kept.make()(1.0)
+    monkeypatch.setattr(cache, "_MIN_JOURNAL_BYTES", 0)
+    disk.kept.prepare_write()(1.0)
     for limit in range(1, 20):
         disk.change(app_key("shop"), encode(register(app_id="shop", limit=limit)))
         assert disk.changes.stat().st_size < 3 * len(DATA)
@@ -142,20 +142,20 @@ def test_damage_is_not_taken_for_a_crash(disk: Disk) -> None:
     for name in ("first", "second"):
         disk.change(app_key(name), encode(register(app_id=name)))
     disk.changes.write_bytes(disk.changes.read_bytes().replace(b'"first"', b'"frost"'))
-    assert disk.restarted() is FileFault.BAD_SIGNATURE
+    assert disk.restarted() is FileRejectReason.BAD_SIGNATURE
 
 
 def test_old_files_that_are_put_back_are_refused(disk: Disk) -> None:
     """16.6: a generation below the highest one seen is rejected."""
     disk.change(app_key("shop"), None)
-    disk.kept.make()(1.0)
+    disk.kept.prepare_write()(1.0)
     (disk.folder / "desired").write_bytes(DATA)
-    assert disk.restarted() is FileFault.ROLLED_BACK
+    assert disk.restarted() is FileRejectReason.ROLLED_BACK
 
 
 def test_a_bundle_alone_is_enough() -> None:
     """16.8: an exported bundle starts a gateway."""
-    found = read(DATA, b"", HighestSeen(), "c1", OURS.public_key).desired
+    found = read(DATA, b"", HighestSeen(), "c1", OURS.public_key).state
     assert (found.version, found.generation) == (STATE.version, STATE.generation)
 
 
@@ -163,7 +163,7 @@ async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
     """16.4: a change is acknowledged only once on disk, after the previous process has exited."""
     successor = disk.process()
     successor.start(lambda: True)
-    waiting = asyncio.create_task(successor.on_disk())
+    waiting = asyncio.create_task(successor.wait_until_saved())
     await asyncio.sleep(0.05)
     assert not waiting.done()
     await disk.kept.stop()
@@ -171,8 +171,8 @@ async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
     disk.changes.unlink()
     disk.desired = replace(STATE, revision=99)
     with pytest.raises(OSError, match="cannot be saved"):
-        await successor.on_disk()
-    await successor.on_disk()
+        await successor.wait_until_saved()
+    await successor.wait_until_saved()
     assert disk.restarted() == facts(disk.desired)
     await successor.stop()
 
@@ -180,16 +180,16 @@ async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
 def test_a_damaged_file_is_never_served() -> None:
     """11.2: the file is truncated and altered at every byte."""
     for index in range(len(DATA)):
-        assert fault(DATA[:index]) is FileFault.TRUNCATED
+        assert fault(DATA[:index]) is FileRejectReason.TRUNCATED
         data = bytearray(DATA)
         data[index] ^= 1 << index % 8
-        assert fault(bytes(data)) in FileFault
+        assert fault(bytes(data)) in FileRejectReason
 
 
 @pytest.mark.parametrize("scope", [replace(SCOPE, cluster="c2"), replace(SCOPE, tenants=("a",))])
 def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
     """16.6: a partial state would leave other tenants' restricted apps open."""
-    assert fault(bundle_of(STATE, scope, 1.0, OURS)) is FileFault.FOREIGN_SCOPE
+    assert fault(bundle_of(STATE, scope, 1.0, OURS)) is FileRejectReason.FOREIGN_SCOPE
 
 
 @pytest.mark.parametrize(
@@ -207,10 +207,10 @@ def test_the_bundle_of_others_is_refused(scope: BundleScope) -> None:
 )
 def test_signed_but_of_other_rules(body: bytes) -> None:
     """11.2: A validly signed but malformed body is rejected without a crash."""
-    assert fault(DATA, changes=ENTRY.seal(body, OURS)) is FileFault.MALFORMED
+    assert fault(DATA, changes=JOURNAL_ENTRY_FORMAT.seal(body, OURS)) is FileRejectReason.MALFORMED
 
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused(data: bytes) -> None:
     """11.2: Arbitrary file content is rejected with a reason."""
-    assert fault(data) in FileFault
+    assert fault(data) in FileRejectReason

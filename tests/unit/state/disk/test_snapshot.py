@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.hosts import cache
-from smartgw.features.hosts.cache import Contents, decode, encode, encode_host
-from smartgw.state.disk.bundle import FileFault, SnapshotRefused
-from smartgw_hosts.protocol.messages import TEXT_BYTES
+from smartgw.features.hosts.cache import HostSnapshot, decode, encode, encode_host
+from smartgw.state.disk.bundle import FileRejectReason, SnapshotRefused
+from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES
 from smartgw_hosts.registry.records import KnownHost
 from tests.support.gateway import identity_of
 from tests.support.snapshots import HOST
@@ -27,11 +27,11 @@ def written(*hosts: KnownHost, cluster: str = "c1", generation: int = 7) -> byte
     )
 
 
-def read(data: bytes, seen: int = 0) -> Contents:
-    return decode(data, cluster="c1", key=OURS.public_key, seen=seen)
+def read(data: bytes, seen: int = 0) -> HostSnapshot:
+    return decode(data, cluster="c1", key=OURS.public_key, min_generation=seen)
 
 
-def fault(data: bytes, seen: int = 0) -> FileFault:
+def fault(data: bytes, seen: int = 0) -> FileRejectReason:
     with pytest.raises(SnapshotRefused) as refused:
         read(data, seen)
     assert str(refused.value).isprintable()
@@ -44,11 +44,11 @@ DATA = written(HOST)
 @pytest.mark.parametrize("hosts", [(), (HOST,), (HOST, replace(HOST, host_id="h2"))])
 def test_what_is_written_is_read(hosts: tuple[KnownHost, ...]) -> None:
     """11.2: The snapshot holds the last healthy hosts, a generation and its time."""
-    assert read(written(*hosts), seen=7) == Contents("c1", 7, 1_800_000_000.5, hosts)
+    assert read(written(*hosts), seen=7) == HostSnapshot("c1", 7, 1_800_000_000.5, hosts)
 
 
 texts = st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=20)
-regions = texts.filter(lambda text: text.isprintable() and len(text.encode()) <= TEXT_BYTES)
+regions = texts.filter(lambda text: text.isprintable() and len(text.encode()) <= MAX_TEXT_BYTES)
 
 
 @given(apps=st.lists(texts, max_size=4, unique=True), region=regions, weight=st.integers(1, 1000))
@@ -62,9 +62,9 @@ def test_any_host_is_read_back(apps: list[str], region: str, weight: int) -> Non
 def test_truncated_at_every_byte() -> None:
     """11.2: A truncated snapshot is rejected at any length."""
     for length in range(len(DATA)):
-        assert fault(DATA[:length]) in (FileFault.TRUNCATED, FileFault.MALFORMED)
-    assert fault(DATA[:-1]) is FileFault.TRUNCATED
-    assert fault(b"") is FileFault.TRUNCATED
+        assert fault(DATA[:length]) in (FileRejectReason.TRUNCATED, FileRejectReason.MALFORMED)
+    assert fault(DATA[:-1]) is FileRejectReason.TRUNCATED
+    assert fault(b"") is FileRejectReason.TRUNCATED
 
 
 def test_every_bit_altered() -> None:
@@ -76,53 +76,53 @@ def test_every_bit_altered() -> None:
             data[index] ^= 1 << bit
             faults.add(fault(bytes(data)))
     assert faults <= {
-        FileFault.MALFORMED,
-        FileFault.BAD_SIGNATURE,
-        FileFault.FOREIGN_KEY,
-        FileFault.NEWER_FORMAT,
-        FileFault.TRUNCATED,
+        FileRejectReason.MALFORMED,
+        FileRejectReason.BAD_SIGNATURE,
+        FileRejectReason.FOREIGN_KEY,
+        FileRejectReason.NEWER_FORMAT,
+        FileRejectReason.TRUNCATED,
     }
-    assert fault(DATA + b"\n") is FileFault.MALFORMED
+    assert fault(DATA + b"\n") is FileRejectReason.MALFORMED
 
 
 def test_foreign() -> None:
     """11.2: A snapshot from another cluster or signed by another key is rejected."""
-    assert fault(written(HOST, cluster="c2")) is FileFault.FOREIGN_CLUSTER
+    assert fault(written(HOST, cluster="c2")) is FileRejectReason.FOREIGN_CLUSTER
     with pytest.raises(SnapshotRefused) as refused:
-        decode(DATA, cluster="c1", key=identity_of("another").public_key, seen=0)
-    assert refused.value.fault is FileFault.FOREIGN_KEY
+        decode(DATA, cluster="c1", key=identity_of("another").public_key, min_generation=0)
+    assert refused.value.fault is FileRejectReason.FOREIGN_KEY
 
 
 def test_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.2: A snapshot of a newer version is refused, not misread."""
     with monkeypatch.context() as patch:
-        patch.setattr(cache, "FORM", replace(cache.FORM, version=2))
+        patch.setattr(cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, version=2))
         data = written(HOST)
-    assert fault(data) is FileFault.NEWER_FORMAT
+    assert fault(data) is FileRejectReason.NEWER_FORMAT
 
 
 def test_older_generation() -> None:
     """11.2: A restored older snapshot is rejected."""
-    assert fault(DATA, seen=8) is FileFault.ROLLED_BACK
+    assert fault(DATA, seen=8) is FileRejectReason.ROLLED_BACK
     assert read(DATA, seen=7).generation == 7
 
 
 def test_oversize(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.2: An oversized file is rejected before it can exhaust memory."""
-    monkeypatch.setattr(cache, "FORM", replace(cache.FORM, most=len(DATA)))
+    monkeypatch.setattr(cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, max_bytes=len(DATA)))
     assert read(DATA)
-    monkeypatch.setattr(cache, "FORM", replace(cache.FORM, most=len(DATA) - 1))
-    assert fault(DATA) is FileFault.OVERSIZE
+    monkeypatch.setattr(cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, max_bytes=len(DATA) - 1))
+    assert fault(DATA) is FileRejectReason.OVERSIZE
 
 
 def test_signed_but_of_other_rules() -> None:
     """11.2: A validly signed but malformed body is rejected without a crash."""
     for bad in ('{"id": "a.b"}', "[]", "7", '{"id": "h1", "boot": true}'):
         data = encode([bad], cluster="c1", generation=1, time=0, identity=OURS)
-        assert fault(data) is FileFault.MALFORMED
+        assert fault(data) is FileRejectReason.MALFORMED
 
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused(data: bytes) -> None:
     """11.2: Arbitrary file content is rejected with a reason."""
-    assert fault(data) in FileFault
+    assert fault(data) in FileRejectReason

@@ -74,7 +74,7 @@ def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> 
         while soon or not client.paused:
             soon.pop()() if soon else client.data_received(read)
         assert client.exchange is not None
-        assert len(client.following) <= 2 * len(read)
+        assert len(client.pipelined) <= 2 * len(read)
         client.send_head(client.exchange, 200, b"", [], 0, b"", True)
 
 

@@ -92,7 +92,7 @@ def ends(tmp_path: Path) -> Ends:
         with contextlib.suppress(ssl.SSLWantReadError):
             made.client.do_handshake()
         made.send()
-        made.transport.go_on()
+        made.transport.run_step()
         made.incoming.write(bytes(made.sent))
         made.sent.clear()
     return made

@@ -19,7 +19,7 @@ from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.http2_session import StreamTransport
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.tunnel.http2_app import AppSession, AppStream
-from smartgw_hosts.tunnel.windows import Windows
+from smartgw_hosts.tunnel.windows import WindowBudget
 
 POST = ((b":method", b"POST"), (b":scheme", b"http"), (b":authority", b"a"), (b":path", b"/"))
 
@@ -52,13 +52,13 @@ class Wire:
         opened = Mock(loop=self.loop, bounds=Bounds(), keep=5.0, deadlines=Mock(answer=2.0))
         opened.handler.flush_queue = self.flushes
         opened.hand_over.return_value = self.transport
-        self.client = TunnelClient(opened, Mock(), Mock(resets=resets), Windows(), b"{}", 100)
+        self.client = TunnelClient(opened, Mock(), Mock(resets=resets), WindowBudget(), b"{}", 100)
         self.pass_on()
         return self.client
 
     def pass_on(self) -> None:
         """Deliver pending data once in each direction."""
-        self.flushes.end()
+        self.flushes.flush_all()
         self.ended |= {one.stream_id for one in self.server.events() if type(one) is StreamClosed}
         self.client.data_received(self.server.data_to_send())
 
@@ -75,12 +75,12 @@ def test_heads_that_cross_a_reset_are_no_flood() -> None:
     tunnel = wire.tunnel(0)
     for _ in range(220):
         streams = [ask(tunnel) for _ in range(50)]
-        wire.flushes.end()
+        wire.flushes.flush_all()
         for stream in streams:
             wire.server.send_response(stream.number, [(b":status", b"200")])
             stream.reset()
         heads = wire.server.data_to_send()
-        wire.flushes.end()
+        wire.flushes.flush_all()
         tunnel.data_received(heads)
     assert not wire.transport.close.called
 
@@ -108,8 +108,8 @@ def test_a_reset_waits_for_no_stream_that_has_ended() -> None:
         stream = ask(tunnel)
         wire.pass_on()
         stream.reset()
-        wire.flushes.end()
-        if tunnel.has(stream):
+        wire.flushes.flush_all()
+        if tunnel.is_stream_open(stream):
             wire.server.send_response(stream.number, [(b":status", b"200")], end_stream=True)
         wire.pass_on()
     hanging = ask(tunnel)
@@ -129,7 +129,7 @@ def test_a_sidecar_spares_its_app() -> None:
     wire.pass_on()
     while session.has_room:
         stream = AppStream(session)
-        stream.ask(Mock(), Mock(), POST)
+        stream.send_request(Mock(), Mock(), POST)
         wire.pass_on()
         stream.reset()
         wire.pass_on()

@@ -26,15 +26,15 @@ async def test_gateways_are_known_by_address_at_once_and_by_name_soon() -> None:
     told: list[Endpoints] = []
     places = GatewayResolver(told.append, CachingResolver())
     try:
-        places.follow(_view("http://192.0.2.1:80", "http://[2001:db8::1]:81"))
+        places.update(_view("http://192.0.2.1:80", "http://[2001:db8::1]:81"))
         assert told == [frozenset({("192.0.2.1", 80), ("2001:db8::1", 81)})]
-        places.follow(_view("http://192.0.2.1:80", "http://localhost:82"))
+        places.update(_view("http://192.0.2.1:80", "http://localhost:82"))
         await _until(lambda: ("127.0.0.1", 82) in told[-1])
         assert ("192.0.2.1", 80) in told[-1]
-        places.follow(_view("http://localhost:83", "http://no-such-name.invalid:84"))
+        places.update(_view("http://localhost:83", "http://no-such-name.invalid:84"))
         await _until(lambda: ("127.0.0.1", 83) in told[-1])
         assert not [port for _, port in told[-1] if port != 83]
-        places.follow(ClusterView(Mode.UNKNOWN, "c1", ClusterList(())))
+        places.update(ClusterView(Mode.UNKNOWN, "c1", ClusterList(())))
         assert told[-1] == frozenset()
     finally:
         await places.stop()

@@ -17,7 +17,7 @@ from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw_dns.zones.catalog import Catalog
 from tests.support.api import issuer as issuing
-from tests.support.api.fakes import SETTINGS, FakeGateway, api_of
+from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api
 from tests.support.api.server import serving
 from tests.support.dns.resolvers import Resolver, about_us, address
 from tests.support.dns.zones import zone
@@ -94,7 +94,7 @@ async def api(
         settings = settings.model_copy(update={"dns": DnsConfig(resolvers=(f"{host}:{port}",))})
     gateway = FakeGateway(dns=Nameserver(settings, (), None, None))
     gateway.dns.zones.catalog = gateway.dns.responder.catalog = Catalog.of([ZONE])
-    made, credentials = api_of(gateway, issuing.auth(tmp_path))
+    made, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(made.public(control=True)) as where, ClientSession() as session:
         yield Api(gateway, session, where)
@@ -232,7 +232,7 @@ async def test_an_answer_may_be_kept_by_who_asked_as_long_as_its_ttl(api: Api) -
 
 async def test_everybody_else_is_refused(api: Api) -> None:
     """8.1: other callers get 401, which counts against their address's rate limit (6.2)."""
-    for kind, fields in issuing.forged().items():
+    for kind, fields in issuing.forged_credentials().items():
         if kind in ("session", "twice"):
             continue
         headers = {} if not fields else {"Authorization": fields[0]}
@@ -249,7 +249,7 @@ async def test_the_address_of_a_client_is_told_by_the_data_path_alone(
     api: Api, tmp_path: Path
 ) -> None:
     """8.5: a caller on the internal listener cannot charge another address."""
-    made, credentials = api_of(api.gateway, issuing.auth(tmp_path))
+    made, credentials = make_fake_api(api.gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(made.internal("localhost")) as where, ClientSession() as session:
         inside = Api(api.gateway, session, where)

@@ -21,7 +21,7 @@ from smartgw_dns.doh_json import differences_json
 from smartgw_dns.zones.changes import Difference
 from smartgw_dns.zones.zone import RRset
 from tests.support.api import issuer as issuing
-from tests.support.api.fakes import FakeGateway, api_of
+from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.api.server import serving
 from tests.support.api.zone_stores import Store, with_zones
 from tests.support.dns.zones import ask, wire
@@ -105,8 +105,8 @@ async def api(gateway: FakeGateway, tmp_path: Path) -> AsyncIterator[Api]:
     """Yield the API of a gateway with an in-memory store."""
     store, dns = with_zones()
     gateway.dns = dns
-    gateway.durable = store
-    made, credentials = api_of(gateway, issuing.auth(tmp_path))
+    gateway.store = store
+    made, credentials = make_fake_api(gateway, issuing.auth(tmp_path))
     credentials.start()
     async with serving(made.internal("localhost")) as where, ClientSession() as session:
         await asyncio.sleep(0.01)
@@ -513,7 +513,7 @@ async def test_many_changes_at_once_do_not_starve_one_another(
 
 async def test_what_cannot_be_stored_is_refused(example: Api) -> None:
     """7.5, 10.3: writes get 503, while reads and dry runs keep working."""
-    example.store.away = True
+    example.store.unavailable = True
     path = f"{ZONES}/example.com/rrsets/www.example.com/A"
     wanted = {"ttl": 60, "rdata": ["192.0.2.2"]}
     status, error = await example.refused("PUT", path, wanted)
@@ -596,7 +596,7 @@ async def test_a_zone_that_is_not_in_force_is_replaced_as_a_whole_only(example: 
 
     Replacing or deleting the entire zone is still safe.
     """
-    example.dns.zones.faults[wire("example.com.")] = "one of its stored parts is missing"
+    example.dns.zones.errors[wire("example.com.")] = "one of its stored parts is missing"
     writes = example.store.writes
     for path, body in (
         (f"{ZONES}/example.com", {"nameservers": ["ns1.example.com."]}),
@@ -609,8 +609,8 @@ async def test_a_zone_that_is_not_in_force_is_replaced_as_a_whole_only(example: 
     assert example.store.writes == writes
     await example.done("PUT", f"{ZONES}/example.com/file", FILE.encode())
     assert example.store.writes == writes + 1
-    assert not example.dns.zones.faults
-    example.dns.zones.faults[wire("example.com.")] = "one of its stored parts is missing"
+    assert not example.dns.zones.errors
+    example.dns.zones.errors[wire("example.com.")] = "one of its stored parts is missing"
     await example.done("DELETE", f"{ZONES}/example.com")
     assert (await example.call("GET", f"{ZONES}/example.com"))[0] == 404
 
@@ -620,13 +620,13 @@ async def test_what_may_take_long_is_done_beside_traffic(
 ) -> None:
     """8.6: neither a short file that generates many records nor a large batch blocks traffic."""
     aside: list[object] = []
-    run = example.dns.aside.run
+    run = example.dns.executor.run
 
     async def noted(work: Any, *args: Any, **kwargs: Any) -> Any:
         aside.append(work)
         return await run(work, *args, **kwargs)
 
-    monkeypatch.setattr(example.dns.aside, "run", noted)
+    monkeypatch.setattr(example.dns.executor, "run", noted)
     change = {"type": "A", "ttl": 60, "rdata": ["192.0.2.7"]}
     path = f"{ZONES}/example.com"
     many = [{**change, "name": f"h{number}.deep.example.com."} for number in range(30)]
@@ -755,7 +755,7 @@ async def test_what_is_done_of_several_zones_is_told(
 
     async def once(record: Record, expect: int | None = None) -> Stored:
         stored = await write(record, expect)
-        api.store.away = isinstance(record, ZoneHead)
+        api.store.unavailable = isinstance(record, ZoneHead)
         return stored
 
     write = api.store.write

@@ -20,7 +20,7 @@ from smartgw.features.metering.data.body_reader import (
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS
 from smartgw.features.metering.data.usage import TokenCounts, UsageReader
-from smartgw.routing.access_policy import LlmTerms
+from smartgw.routing.access_policy import LlmPolicy
 from smartgw_hosts.protocol.strict_json import parse_object
 from tests.support.cases import calls as call_cases
 from tests.support.cases.domains import Part
@@ -82,8 +82,8 @@ def test_a_prompt_is_measured_in_parts(
     reader.finish()
     text, numbers, files = measured(body)
     tokens = TEMPLATE_TOKENS + -(-text // 2) + numbers + FILE_TOKENS * files
-    assert reader.prompt(LlmTerms()) == tokens
-    for name, (start, end) in reader.members.items():
+    assert reader.prompt(LlmPolicy()) == tokens
+    for name, (start, end) in reader.spans.items():
         assert json.loads(data[start:end]) == body[name.decode()]
 
 
@@ -117,7 +117,7 @@ def test_a_changed_body_keeps_all_else() -> None:
     for part in (b' {"model":"a" , "n"', b':1.50, "max_tokens" : nu', b'll,"x":{}}\n'):
         body.feed(part)
     body.finish()
-    changed = body.changed({"stream": True, "max_tokens": 5, "model": "b"})
+    changed = body.with_fields({"stream": True, "max_tokens": 5, "model": "b"})
     expected = b' {"model":"b" , "n":1.50, "max_tokens" : 5,"x":{}, "stream": true}\n'
     assert b"".join(changed) == expected
 

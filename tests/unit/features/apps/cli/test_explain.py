@@ -3,7 +3,7 @@
 import pytest
 
 from smartgw.cli.errors import CommandError
-from smartgw.features.apps.cli.explain import followed, nearest_hostname, requested
+from smartgw.features.apps.cli.explain import sort_by_serving_cluster, nearest_hostname, split_url
 
 NAMES = ("shop.smart-app.example", "blog.smart-app.example", "www.shoes.example")
 
@@ -29,22 +29,22 @@ NAMES = ("shop.smart-app.example", "blog.smart-app.example", "www.shoes.example"
         ("", "", "/"),
     ],
 )
-def test_what_an_address_bar_gives(pasted: str, host: str, path: str) -> None:
+def test_pasted_url_is_parsed(pasted: str, host: str, path: str) -> None:
     """10.4: A URL is interpreted as a browser would send it, without its password."""
-    assert requested(pasted) == (host, path)
+    assert split_url(pasted) == (host, path)
 
 
 @pytest.mark.parametrize(
     "pasted", ["ftp://shop.example/", "file:///etc", "https://\u0300a.example/"]
 )
-def test_what_no_browser_would_send_here(pasted: str) -> None:
+def test_unsupported_url_is_rejected(pasted: str) -> None:
     """10.4: unsupported URL is rejected."""
     with pytest.raises(CommandError):
-        requested(pasted)
+        split_url(pasted)
 
 
 @pytest.mark.parametrize(
-    ("typed", "meant"),
+    ("typed", "expected"),
     [
         ("shpo.smart-app.example", "shop.smart-app.example"),
         ("SHOOP.smart-app.example:8080", "shop.smart-app.example"),
@@ -56,36 +56,36 @@ def test_what_no_browser_would_send_here(pasted: str) -> None:
         ("", None),
     ],
 )
-def test_the_nearest_hostname(typed: str, meant: str | None) -> None:
+def test_the_nearest_hostname(typed: str, expected: str | None) -> None:
     """12.4: A mistyped hostname suggests the closest match."""
-    assert nearest_hostname(typed, NAMES) == meant
+    assert nearest_hostname(typed, NAMES) == expected
 
 
-def test_who_answers_comes_first() -> None:
+def test_answering_cluster_comes_first() -> None:
     """10.4: The first line shows the result from the cluster that answers."""
     attempts = [{"cluster": "west", "role": "owner"}, {"cluster": "east", "role": "local"}]
-    sent_on = {"outcome": "forwarded", "reason": None, "attempts": attempts}
-    east, north = ({"cluster": cluster, **sent_on} for cluster in ("east", "north"))
+    forwarded = {"outcome": "forwarded", "reason": None, "attempts": attempts}
+    east, north = ({"cluster": cluster, **forwarded} for cluster in ("east", "north"))
     west = {"cluster": "west", "outcome": "refused", "reason": "rate_limited", "attempts": []}
-    assert followed([east, north, west]) == [west, east, north]
-    assert followed([west, east]) == [west, east]
-    assert followed([east, north]) == [east, north]
-    assert followed([]) == []
+    assert sort_by_serving_cluster([east, north, west]) == [west, east, north]
+    assert sort_by_serving_cluster([west, east]) == [west, east]
+    assert sort_by_serving_cluster([east, north]) == [east, north]
+    assert sort_by_serving_cluster([]) == []
 
 
 def test_no_cluster_has_a_host() -> None:
     """10.4: If every cluster would forward the request, the client gets 503."""
     west, east = (
         {
-            "cluster": here,
+            "cluster": cluster_id,
             "outcome": "forwarded",
             "reason": None,
-            "attempts": [{"cluster": there, "role": "peer"}],
+            "attempts": [{"cluster": peer_id, "role": "peer"}],
         }
-        for here, there in (("west", "east"), ("east", "west"))
+        for cluster_id, peer_id in (("west", "east"), ("east", "west"))
     )
-    first, second = followed([west, east])
+    first, second = sort_by_serving_cluster([west, east])
     assert (first["cluster"], first["status"], first["reason"]) == ("west", 503, "no_upstream")
     assert second is east
     # The outcome is unknown for a cluster that was not queried.
-    assert followed([west]) == [west]
+    assert sort_by_serving_cluster([west]) == [west]

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from typing import cast
 
-from smartgw.features.certificates.acme.order_lease import HeldOrder
+from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw.state.desired import KeyValueEntry
@@ -34,43 +34,43 @@ class SlowBucket:
         return revision
 
 
-BEGAN = CertificateRecord(("shop.example",), holder="gw-1")
-PROVING = CertificateRecord(("shop.example",), holder="gw-1", answers=(("token", "answer"),))
+STARTED = CertificateRecord(("shop.example",), holder="gw-1")
+VALIDATING = CertificateRecord(("shop.example",), holder="gw-1", answers=(("token", "answer"),))
 ISSUED = CertificateRecord(("shop.example",), chain="chain")
 
 
-async def test_a_step_is_not_written_over() -> None:
+async def test_heartbeat_does_not_overwrite_a_step() -> None:
     """9.3: the challenge response survives a concurrent heartbeat."""
     bucket = SlowBucket()
-    order = HeldOrder(cast(RecordBucket, bucket), BEGAN, 0)
-    step = asyncio.create_task(order.write(PROVING))
+    order = OrderLease(cast(RecordBucket, bucket), STARTED, 0)
+    step = asyncio.create_task(order.write(VALIDATING))
     await bucket.stored.wait()
-    again = asyncio.create_task(order.write())
+    heartbeat = asyncio.create_task(order.write())
     await asyncio.sleep(0)
     bucket.answer.set()
-    await asyncio.gather(step, again)
-    assert bucket.values == [PROVING, PROVING]
+    await asyncio.gather(step, heartbeat)
+    assert bucket.values == [VALIDATING, VALIDATING]
 
 
-async def test_a_certificate_is_not_lost_to_the_last_sign_of_life() -> None:
+async def test_certificate_survives_the_last_heartbeat() -> None:
     """9.3: the certificate is written after the in-flight write."""
     bucket = SlowBucket()
-    order = HeldOrder(cast(RecordBucket, bucket), BEGAN, 0)
-    keeping = asyncio.create_task(order.keep(0.0))
+    order = OrderLease(cast(RecordBucket, bucket), STARTED, 0)
+    keepalive = asyncio.create_task(order.keep_alive(0.0))
     await bucket.stored.wait()
-    keeping.cancel()
+    keepalive.cancel()
     with contextlib.suppress(asyncio.CancelledError):
-        await keeping
+        await keepalive
     bucket.answer.set()
     await order.write(ISSUED)
-    assert bucket.values == [BEGAN, ISSUED]
+    assert bucket.values == [STARTED, ISSUED]
 
 
 async def test_a_lost_answer_does_not_end_an_order() -> None:
     """9.3: abandoning the order would delay the certificate by a minute."""
     bucket = SlowBucket(lost=1)
     bucket.answer.set()
-    order = HeldOrder(cast(RecordBucket, bucket), BEGAN, 0)
-    await order.write(PROVING)
+    order = OrderLease(cast(RecordBucket, bucket), STARTED, 0)
+    await order.write(VALIDATING)
     await order.write(ISSUED)
-    assert bucket.values == [PROVING, ISSUED]
+    assert bucket.values == [VALIDATING, ISSUED]

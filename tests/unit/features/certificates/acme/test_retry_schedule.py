@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw_certs.schedule import DAY, HOUR, MINUTE, Consequence, Then
+from smartgw_certs.schedule import DAY, HOUR, MINUTE, RetryDecision, NextAction
 
 NOW = 1_800_000_000
 MISSING = CertificateRecord(("shop.example.com",))
@@ -16,7 +16,7 @@ def test_failed_checks_back_off_from_five_seconds_to_four_hours() -> None:
     record = MISSING
     delays = []
     for _ in range(30):
-        record = record.unordered("no address", NOW)
+        record = record.preflight_failed("no address", NOW)
         delays.append(record.next_at(NOW) - NOW)
     assert delays[:4] == [5, 10, 20, 40]
     assert delays[-1] == max(delays) == 4 * HOUR
@@ -26,7 +26,7 @@ def test_failed_orders_back_off_from_one_minute_to_a_day() -> None:
     record = MISSING
     delays = []
     for _ in range(5):
-        record = record.failed("unauthorized", Consequence(Then.LATER), NOW)
+        record = record.failed("unauthorized", RetryDecision(NextAction.RETRY_LATER), NOW)
         delays.append(record.next_at(NOW) - NOW)
     assert delays == [MINUTE, 10 * MINUTE, 100 * MINUTE, DAY, DAY]
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from smartgw.features.metering.data.body_reader import FILE_TOKENS, BadCall
-from smartgw.features.metering.data.cap_refusal import MAX_CORRECTIONS, corrected
+from smartgw.features.metering.data.cap_refusal import MAX_CORRECTIONS, corrected_plan
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.plan import fit_remaining
 from smartgw.features.metering.data.requested_model import requested_model, with_model
 from smartgw.routing.access_policy import TokenWeights
-from tests.unit.features.metering.data.test_call_costs import BASE64, CHAT, URL, planned
+from tests.unit.features.metering.data.test_call_costs import BASE64, CHAT, URL, plan_call
 
 VLLM = "This model's maximum context length is 4096 tokens"
 
@@ -41,8 +41,8 @@ VLLM = "This model's maximum context length is 4096 tokens"
     ],
 )
 def test_a_refused_cap_is_corrected(error: str, cap: int | None) -> None:
-    first = planned(CHAT, {})
-    second = corrected(first, error.encode(), 0)
+    first = plan_call(CHAT, {})
+    second = corrected_plan(first, error.encode(), 0)
     if cap is None:
         assert second is None
     else:
@@ -53,8 +53,8 @@ def test_a_refused_cap_is_corrected(error: str, cap: int | None) -> None:
 
 def test_corrections_reach_the_lowest_cap_and_end() -> None:
     caps: list[int | None] = []
-    plan = planned(CHAT, {})
-    while (lower := corrected(plan, b"context_length_exceeded", len(caps))) is not None:
+    plan = plan_call(CHAT, {})
+    while (lower := corrected_plan(plan, b"context_length_exceeded", len(caps))) is not None:
         plan = lower
         caps.append(plan.cap)
     assert caps == [2048, 512, 64, 4, 1]
@@ -63,10 +63,10 @@ def test_corrections_reach_the_lowest_cap_and_end() -> None:
 
 def test_the_cap_moves_to_the_field_that_the_server_names() -> None:
     error = b"Unsupported parameter: 'max_tokens'. Use 'max_completion_tokens' instead."
-    moved = corrected(planned(CHAT, {}), error, 0)
+    moved = corrected_plan(plan_call(CHAT, {}), error, 0)
     assert moved is not None
     assert moved.changes == {"max_completion_tokens": 4096}
-    assert corrected(moved, error, 1) is None
+    assert corrected_plan(moved, error, 1) is None
 
 
 def test_an_error_that_quotes_the_call_cannot_move_the_cap() -> None:
@@ -75,10 +75,10 @@ def test_an_error_that_quotes_the_call_cannot_move_the_cap() -> None:
         "Use 'max_completion_tokens' instead."
     )
     genuine = json.dumps({"error": {"message": message}}, indent=2)
-    assert corrected(planned(CHAT, {}), genuine.encode(), 0) is not None
+    assert corrected_plan(plan_call(CHAT, {}), genuine.encode(), 0) is not None
     for url in (message, genuine):
         quoting = json.dumps({"error": {"message": f"Cannot load the image at {url}"}})
-        assert corrected(planned(CHAT, {}), quoting.encode(), 0) is None
+        assert corrected_plan(plan_call(CHAT, {}), quoting.encode(), 0) is None
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_an_error_that_quotes_the_call_cannot_move_the_cap() -> None:
 def test_the_cap_fits_the_remaining_budget(
     body: dict[str, Any], day: int | None, minute: int | None, cap: int | None
 ) -> None:
-    fitted = fit_remaining(planned(CHAT, body), TokenWeights(), day=day, minute=minute)
+    fitted = fit_remaining(plan_call(CHAT, body), TokenWeights(), day=day, minute=minute)
     if cap is None:
         assert fitted is None
     else:
@@ -109,9 +109,9 @@ def test_the_cap_fits_the_remaining_budget(
 
 @pytest.mark.parametrize("operation", ["messages", "completions"])
 def test_a_cap_of_zero_passes_but_reserves_the_default_output(operation: str) -> None:
-    found = planned(operation, {"max_tokens": 0})
+    found = plan_call(operation, {"max_tokens": 0})
     assert (found.reserved, found.changes) == (found.prompt + 4096, {})
-    assert planned(operation, {"max_tokens": 0}, 500).reserved == 500
+    assert plan_call(operation, {"max_tokens": 0}, 500).reserved == 500
 
 
 @pytest.mark.parametrize(
@@ -130,9 +130,9 @@ def test_a_cap_of_zero_passes_but_reserves_the_default_output(operation: str) ->
     ],
 )
 def test_extra_body_cannot_replace_a_checked_field(operation: str, field: str) -> None:
-    planned(operation, {"extra_body": {"top_k": 5, "metadata": {field: "x"}}})
+    plan_call(operation, {"extra_body": {"top_k": 5, "metadata": {field: "x"}}})
     with pytest.raises(BadCall):
-        planned(operation, {"extra_body": {field: "x"}})
+        plan_call(operation, {"extra_body": {field: "x"}})
 
 
 @pytest.mark.parametrize(
@@ -143,8 +143,8 @@ def test_extra_body_cannot_replace_a_checked_field(operation: str, field: str) -
     ],
 )
 def test_a_generated_image_has_a_flat_price(item: dict[str, Any]) -> None:
-    assert FILE_TOKENS < planned("responses", {"input": [item]}).prompt < FILE_TOKENS + 200
-    assert planned("responses", {"input": [{**item, "type": "message"}]}).prompt > 50_000
+    assert FILE_TOKENS < plan_call("responses", {"input": [item]}).prompt < FILE_TOKENS + 200
+    assert plan_call("responses", {"input": [{**item, "type": "message"}]}).prompt > 50_000
 
 
 MODEL = b'--x\r\nContent-Disposition: form-data; name="model"\r\n\r\nm\r\n'

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.apps.terms import read_terms
+from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.metering.data.body_reader import FILE_TOKENS, BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_rewritten
 from smartgw.features.metering.data.plan import CallPlan, plan
 from smartgw.features.metering.data.usage import UsageReader, settle
-from smartgw.routing.access_policy import LlmTerms, TokenWeights
+from smartgw.routing.access_policy import LlmPolicy, TokenWeights
 
 CHAT = "chat/completions"
 BASE64 = "QUJD" * 25_000
@@ -27,12 +27,12 @@ def format_of(name: str) -> CallFormat:
     return FORMATS[f"/v1/{name}".encode()]
 
 
-def planned(operation: str, body: dict[str, Any], budget: int | None = None) -> CallPlan:
+def plan_call(operation: str, body: dict[str, Any], budget: int | None = None) -> CallPlan:
     call = format_of(operation)
     held = HeldBody(layout=call.layout)
     held.feed(json.dumps(body).encode())
     held.finish()
-    return plan(call, held, LlmTerms(), budget)
+    return plan(call, held, LlmPolicy(), budget)
 
 
 def message(part: dict[str, Any], field: str = "messages") -> dict[str, Any]:
@@ -69,7 +69,7 @@ def message(part: dict[str, Any], field: str = "messages") -> dict[str, Any]:
     ],
 )
 def test_a_file_has_a_flat_price(operation: str, body: dict[str, Any]) -> None:
-    assert FILE_TOKENS < planned(operation, body).prompt < FILE_TOKENS + 200
+    assert FILE_TOKENS < plan_call(operation, body).prompt < FILE_TOKENS + 200
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_a_file_has_a_flat_price(operation: str, body: dict[str, Any]) -> None:
     ],
 )
 def test_input_cannot_be_hidden(operation: str, body: dict[str, Any]) -> None:
-    assert planned(operation, body).prompt >= 50_000
+    assert plan_call(operation, body).prompt >= 50_000
 
 
 @pytest.mark.parametrize(
@@ -119,17 +119,17 @@ def test_input_cannot_be_hidden(operation: str, body: dict[str, Any]) -> None:
     ],
 )
 def test_all_output_is_reserved(operation: str, fields: dict[str, Any], output: int) -> None:
-    found = planned(operation, {"max_tokens": 10, **fields})
+    found = plan_call(operation, {"max_tokens": 10, **fields})
     assert found.reserved - found.prompt == output
 
 
 def test_a_limit_that_some_engines_ignore_does_not_replace_the_cap() -> None:
-    assert planned(CHAT, {"n_predict": 1}).changes == {"max_tokens": 4_096}
-    assert planned("completions", {"max_completion_tokens": 1}).changes == {"max_tokens": 16}
+    assert plan_call(CHAT, {"n_predict": 1}).changes == {"max_tokens": 4_096}
+    assert plan_call("completions", {"max_completion_tokens": 1}).changes == {"max_tokens": 16}
 
 
 def test_the_default_cap_fits_the_budget_for_all_prompts() -> None:
-    assert 450 < planned("completions", {"prompt": ["a"] * 50}, budget=500).reserved <= 500
+    assert 450 < plan_call("completions", {"prompt": ["a"] * 50}, budget=500).reserved <= 500
 
 
 @pytest.mark.parametrize(
@@ -153,14 +153,14 @@ def test_the_default_cap_fits_the_budget_for_all_prompts() -> None:
 )
 def test_an_ambiguous_or_unlimited_call_is_rejected(body: dict[str, Any], pointer: str) -> None:
     with pytest.raises(BadCall) as raised:
-        planned(CHAT, body)
+        plan_call(CHAT, body)
     assert raised.value.pointer == pointer
 
 
 def test_names_in_the_clients_own_data_are_not_restricted() -> None:
-    own = {"Model": 1, "model": 2, "Type": 3, "N": 4, "max_tokens": -1}
-    body = {"tools": [{"parameters": own}], "metadata": own, "_type": "a", "max_tokens": 7}
-    assert planned(CHAT, body).cap == 7
+    client_data = {"Model": 1, "model": 2, "Type": 3, "N": 4, "max_tokens": -1}
+    body = {"tools": [{"parameters": client_data}], "metadata": client_data, "_type": "a", "max_tokens": 7}
+    assert plan_call(CHAT, body).cap == 7
 
 
 def delta(**fields: object) -> dict[str, Any]:
@@ -168,7 +168,7 @@ def delta(**fields: object) -> dict[str, Any]:
 
 
 def events(*data: object) -> bytes:
-    return b"".join(b"data: %b\n\n" % json.dumps(each).encode() for each in data)
+    return b"".join(b"data: %b\n\n" % json.dumps(event).encode() for event in data)
 
 
 def charged(operation: str, answer: bytes, step: int = 1_000, **options: Any) -> int:
@@ -234,6 +234,6 @@ def test_usage_of_only_one_of_several_answers_is_not_trusted() -> None:
 def test_a_rewrite_does_not_make_a_call_cheaper(
     requested: CallFormat | int, target: str, expected: CallFormat | int
 ) -> None:
-    terms = read_terms({"protocol": "llm", "llm": {"paths": {"POST /v1/audio/speech": 500}}})
-    assert terms is not None
-    assert find_rewritten(terms, b"POST", target.encode(), requested) == expected
+    access = read_access_policy({"protocol": "llm", "llm": {"paths": {"POST /v1/audio/speech": 500}}})
+    assert access is not None
+    assert find_rewritten(access, b"POST", target.encode(), requested) == expected

@@ -20,7 +20,7 @@ from smartgw.base.telemetry.model_counts import (
 )
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
 from smartgw.features.apps.api.metrics import gen_ai_families
-from smartgw.features.apps.terms import read_terms, write_terms
+from smartgw.features.apps.terms import read_access_policy, write_access_policy
 from smartgw.features.metering.data.call import MeteredCall
 from smartgw.features.metering.data.call_reports import (
     MAX_NAMES_PER_CALLER,
@@ -54,21 +54,21 @@ def report(
     **llm: Any,
 ) -> CallReport:
     """Report a stream that starts at 10 s, has its first token at 12 s and ends at 13 s."""
-    terms = read_terms({"protocol": "llm", "llm": {"prices": PRICES, **llm}})
-    assert terms is not None
+    access = read_access_policy({"protocol": "llm", "llm": {"prices": PRICES, **llm}})
+    assert access is not None
     deployment = {"id": "gpu", "app": "llama", "llm": overrides or {}}
-    catalog = read_terms({"catalog": {"models": {"m": [deployment]}}})
+    catalog = read_access_policy({"catalog": {"models": {"m": [deployment]}}})
     assert catalog is not None
     assert catalog.catalog is not None
     chat = FORMATS[b"/v1/chat/completions"]
-    call = MeteredCall(terms, chat, None)
-    assert terms.llm is not None
-    call.llm = replace(terms.llm, **catalog.catalog.models["m"][0].overrides)
+    call = MeteredCall(access, chat, None)
+    assert access.llm is not None
+    call.llm = replace(access.llm, **catalog.catalog.models["m"][0].overrides)
     call.model = model
     call.attempts = 1
     call.usage = UsageReader(chat, streamed=True, clock=lambda: 12.0)
     for event in events:
-        call.passing(event)
+        call.feed_response(event)
     call.settle(status)
     exchange = SimpleNamespace(
         vhost=SimpleNamespace(app_id="chat"),
@@ -115,8 +115,8 @@ def test_failed_calls_have_an_error_and_no_cost() -> None:
 def test_invented_names_are_limited() -> None:
     names = ClientModelNames()
     assert report(model="typo", status=404, names=names).model == OTHER
-    for odd in ("=1+1", "sgw_id_secret", "x" * 200, "a\nb", "\ud800"):
-        assert report(TEXT, END, model=odd, names=names).model == OTHER
+    for invalid_name in ("=1+1", "sgw_id_secret", "x" * 200, "a\nb", "\ud800"):
+        assert report(TEXT, END, model=invalid_name, names=names).model == OTHER
     models = [report(TEXT, END, model=f"m{n}", names=names).model for n in range(40)]
     assert models.count(OTHER) == 40 - MAX_NAMES_PER_CALLER
     assert report(model="m0", status=500, names=names).model == "m0"
@@ -168,15 +168,15 @@ def test_the_first_token_is_the_first_text(style: EventStyle, before: bytes, tex
 )
 def test_invalid_prices_are_rejected(prices: object) -> None:
     with pytest.raises(ValueError, match=r"^llm: prices"):
-        read_terms({"protocol": "llm", "llm": {"prices": prices}})
+        read_access_policy({"protocol": "llm", "llm": {"prices": prices}})
 
 
 def test_prices_survive_a_record() -> None:
-    terms = read_terms({"protocol": "llm", "llm": {"prices": {"m": {"input": 0.018751}}}})
-    assert terms is not None
-    assert terms.llm is not None
-    assert terms.llm.prices == (("m", 18_751, 18_751, 0),)
-    assert read_terms(write_terms(terms)) == terms
+    access = read_access_policy({"protocol": "llm", "llm": {"prices": {"m": {"input": 0.018751}}}})
+    assert access is not None
+    assert access.llm is not None
+    assert access.llm.prices == (("m", 18_751, 18_751, 0),)
+    assert read_access_policy(write_access_policy(access)) == access
 
 
 def observe(counts: TrafficCounts, app_id: str, model: str, *, configured: bool) -> None:

@@ -26,7 +26,7 @@ def fitted(
     reported: ReportedLimits, prompt: int, fingerprint: int | None, *, is_chat: bool = True
 ) -> CallPlan:
     plan = CallPlan(
-        prompt, 4_096, prompt + 4_096, {"max_tokens": 4_096}, asks_cap=True, cap_field="max_tokens"
+        prompt, 4_096, prompt + 4_096, {"max_tokens": 4_096}, adds_cap=True, cap_field="max_tokens"
     )
     known = KnownLimits(reported, fingerprint=REJECTED, cap=77, expires=0.0)
     return fit_limits(

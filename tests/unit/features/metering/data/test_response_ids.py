@@ -102,7 +102,7 @@ def test_only_the_ids_of_a_response_change_in_a_stream(
 
 
 @pytest.mark.parametrize("body", [b'{"id": "cut', b'{"id": "\\x"}', b"<html>", b'{"id": ""}'])
-def test_what_is_no_id_passes_unchanged(body: bytes) -> None:
+def test_non_id_content_passes_unchanged(body: bytes) -> None:
     assert rewritten(body, 3, streamed=False) == body
 
 
