@@ -143,7 +143,9 @@ class SmartGateway:
         core.reloads.accept(needs_restart, time.time())
         _log.info("configuration reloaded")
         if needs_restart:
-            _log.warning("these settings take effect only after a restart: %s", ", ".join(needs_restart))
+            _log.warning(
+                "these settings take effect only after a restart: %s", ", ".join(needs_restart)
+            )
 
     async def stop(self) -> None:
         """Shut down, even after a failed start. Drain first to avoid dropping requests."""

@@ -29,12 +29,12 @@ from smartgw_certs.local import key_to_pem
 from smartgw_certs.schedule import (
     DAY,
     HOUR,
-    MINUTE,
     MAX_NONCE_RETRIES,
-    RetryDecision,
-    Period,
-    Step,
+    MINUTE,
     NextAction,
+    Period,
+    RetryDecision,
+    Step,
     decide_retry,
 )
 
@@ -259,7 +259,9 @@ class _Connection:
             )
             if acme_client.query_registration(registration).body.contact == (self._contact,):
                 return False
-            acme_client.update_registration(registration, messages.Registration(contact=(self._contact,)))
+            acme_client.update_registration(
+                registration, messages.Registration(contact=(self._contact,))
+            )
         except _ACME_ERRORS as error:
             # `acme` forgets the account during a lookup, so this connection must register again.
             self._client = None
@@ -300,7 +302,9 @@ class _Connection:
             pending = self._challenges(order, order_request.challenge_types)
         except _ACME_ERRORS as error:
             raise self._failure(step, error, replaces=replaces) from None
-        prove([proof for _, proof in pending if proof.challenge_type is not ChallengeType.DNS_PERSIST])
+        prove(
+            [proof for _, proof in pending if proof.challenge_type is not ChallengeType.DNS_PERSIST]
+        )
         try:
             for challenge, proof in pending:
                 if proof.challenge_type is ChallengeType.DNS_PERSIST:
@@ -359,11 +363,17 @@ class _Connection:
             domain = authorization.body.identifier.value
             # Index by type name, because `acme` has no class for some challenge types.
             offered = {
-                candidate.chall.to_partial_json()["type"]: candidate for candidate in authorization.body.challenges
+                candidate.chall.to_partial_json()["type"]: candidate
+                for candidate in authorization.body.challenges
             }
-            challenge_type = next((challenge_type for challenge_type in challenge_types if challenge_type in offered), None)
+            challenge_type = next(
+                (challenge_type for challenge_type in challenge_types if challenge_type in offered),
+                None,
+            )
             if challenge_type is None:
-                raise errors.ClientError(f"{domain}: the CA does not offer the {challenge_types[0]} challenge")
+                raise errors.ClientError(
+                    f"{domain}: the CA does not offer the {challenge_types[0]} challenge"
+                )
             challenge = offered[challenge_type]
             chall, token, answer = challenge.chall, "", ""
             if isinstance(chall, challenges.KeyAuthorizationChallenge):
@@ -386,14 +396,22 @@ class _Connection:
         """Convert an `acme` exception, adding the status and Retry-After that it lacks."""
         last, detail = self._last, str(error)
         if isinstance(error, errors.ValidationError):
-            failed_challenges = (item for item in error.failed_authzrs for item in item.body.challenges)
+            failed_challenges = (
+                item for item in error.failed_authzrs for item in item.body.challenges
+            )
             problem = next(item.error for item in failed_challenges if item.error is not None)
             last = _ResponseInfo(200, error_type=problem.code or "")
             detail = f"{problem.code}: {problem.detail}"
         elif isinstance(error, errors.IssuanceError):
-            last, detail = _ResponseInfo(200, error_type=error.error.code or ""), str(error.error.detail)
+            last, detail = (
+                _ResponseInfo(200, error_type=error.error.code or ""),
+                str(error.error.detail),
+            )
         elif isinstance(error, errors.TimeoutError):
-            last, detail = _ResponseInfo(200), f"the CA did not complete the order within {ORDER_TIMEOUT}"
+            last, detail = (
+                _ResponseInfo(200),
+                f"the CA did not complete the order within {ORDER_TIMEOUT}",
+            )
         elif isinstance(error, messages.Error):
             detail = f"{error.code}: {error.detail}"
         elif isinstance(error, OSError):
@@ -402,7 +420,9 @@ class _Connection:
             # The cached directory or account may be stale, so register again next time.
             self._client = None
         detail = detail[:_MAX_DETAIL_CHARS].encode("ascii", "backslashreplace").decode()
-        outcome = decide_retry(step, last.status, last.error_type, last.retry_after, replaces=replaces)
+        outcome = decide_retry(
+            step, last.status, last.error_type, last.retry_after, replaces=replaces
+        )
         return OrderFailed(detail, outcome)
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from smartgw_certs.choice import Certificate
+from smartgw_certs.selection import Certificate
 
 LEASE_RENEW_SECONDS: Final = 20.0
 """How often the lease holder renews its lease, in seconds."""
@@ -109,10 +109,16 @@ def admit(
     """
     if reason := skip_reason(candidate, now, enabled=enabled, others=others):
         return reason
-    challenge_types = [challenge_type for challenge_type in ChallengeType if challenge_type in usable_types and can_validate(challenge_type, candidate.domain)]
+    challenge_types = [
+        challenge_type
+        for challenge_type in ChallengeType
+        if challenge_type in usable_types and can_validate(challenge_type, candidate.domain)
+    ]
     if not challenge_types:
         return Obstacle.NO_CHALLENGE
-    allowed = next((challenge_type for challenge_type in challenge_types if challenge_type in caa), None)
+    allowed = next(
+        (challenge_type for challenge_type in challenge_types if challenge_type in caa), None
+    )
     if allowed is None:
         return Obstacle.CAA
     return Obstacle.LIMITS if _limits_exhausted(usage) and not candidate.renews else allowed

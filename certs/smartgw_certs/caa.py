@@ -81,7 +81,9 @@ def evaluate_caa(records: Sequence[Caa], issuer: CaaIssuer, *, wildcard: bool) -
         if record.flags & _CRITICAL_FLAG and tag not in _KNOWN_TAGS:
             return CaaVerdict.FORBIDDEN
     tag = "issuewild" if wildcard and "issuewild" in tags else "issue"
-    values = [record.value for record, record_tag in zip(records, tags, strict=True) if record_tag == tag]
+    values = [
+        record.value for record, record_tag in zip(records, tags, strict=True) if record_tag == tag
+    ]
     allowed = not values or any(_allows(value, issuer) for value in values)
     return CaaVerdict.ALLOWED if allowed else CaaVerdict.FORBIDDEN
 

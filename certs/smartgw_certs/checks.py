@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPubl
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from smartgw_certs.choice import Certificate
+from smartgw_certs.selection import Certificate
 
 _MIN_RSA_BITS = 2_048
 _CURVES = ("secp256r1", "secp384r1")
@@ -89,7 +89,9 @@ def load_certificate(
         CertificateRefused: The certificate is invalid.
     """
     try:
-        certificate = _load(chain, key, now, names, by_operator=by_operator, ignore_validity=ignore_validity)
+        certificate = _load(
+            chain, key, now, names, by_operator=by_operator, ignore_validity=ignore_validity
+        )
         if reject_unrelated:
             _check_related(x509.load_pem_x509_certificate(certificate.chain), chain)
         return certificate
@@ -138,7 +140,8 @@ def _load(
         not_before=begin,
         not_after=end,
         chain=b"".join(
-            candidate.public_bytes(serialization.Encoding.PEM) for candidate in _build_chain(leaf, certificates)
+            candidate.public_bytes(serialization.Encoding.PEM)
+            for candidate in _build_chain(leaf, certificates)
         ),
         key=key,
         by_operator=by_operator,
@@ -203,12 +206,16 @@ def _find_leaf(certificates: Sequence[x509.Certificate], key: bytes) -> x509.Cer
     _reject(RejectionReason.KEY_MISMATCH, "the private key does not match the certificate")
 
 
-def _build_chain(leaf: x509.Certificate, certificates: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+def _build_chain(
+    leaf: x509.Certificate, certificates: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
     """Return the chain in issuing order, starting at the leaf and omitting the root."""
     chain = [leaf]
     others = [candidate for candidate in certificates if candidate != leaf]
     while chain[-1].issuer != chain[-1].subject:
-        signer = next((candidate for candidate in others if _has_signed(candidate, chain[-1])), None)
+        signer = next(
+            (candidate for candidate in others if _has_signed(candidate, chain[-1])), None
+        )
         if signer is None:
             break
         others.remove(signer)
@@ -228,7 +235,10 @@ def _check_related(leaf: x509.Certificate, pem: bytes) -> None:
     if len(certificates) > _MAX_CHAIN_LENGTH:
         _reject(
             RejectionReason.BROKEN_CHAIN,
-            f"the chain has {len(certificates)} certificates, but at most {_MAX_CHAIN_LENGTH} are allowed",
+            (
+                f"the chain has {len(certificates)} certificates, but at most {_MAX_CHAIN_LENGTH} "
+                "are allowed"
+            ),
         )
     others = [other for other in certificates if other != leaf]
     pending = [leaf]
@@ -240,7 +250,8 @@ def _check_related(leaf: x509.Certificate, pem: bytes) -> None:
     if others:
         _reject(
             RejectionReason.BROKEN_CHAIN,
-            f"certificate {certificates.index(others[0]) + 1} in the file, {_quoted(others[0].subject)}, "
+            f"certificate {certificates.index(others[0]) + 1} in the file, "
+            f"{_quoted(others[0].subject)}, "
             "is unrelated: it signed neither the server certificate nor any of its issuers",
         )
 

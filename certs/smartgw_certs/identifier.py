@@ -12,11 +12,15 @@ def identifier(chain: bytes) -> str:
     """
     certificate = x509.load_pem_x509_certificate(chain)
     try:
-        extension = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+        extension = certificate.extensions.get_extension_for_class(
+            x509.AuthorityKeyIdentifier
+        ).value
         issuer_key_id = extension.key_identifier or b""
     except x509.ExtensionNotFound:
         issuer_key_id = b""
     number = certificate.serial_number
     # Leave room for the sign bit, as DER does.
     serial = number.to_bytes(number.bit_length() // 8 + 1, "big")
-    return ".".join(urlsafe_b64encode(part).rstrip(b"=").decode() for part in (issuer_key_id, serial))
+    return ".".join(
+        urlsafe_b64encode(part).rstrip(b"=").decode() for part in (issuer_key_id, serial)
+    )

@@ -42,7 +42,9 @@ class LocalCa:
         key = ec.generate_private_key(ec.SECP256R1())
         identifier = root.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         certificate = (
-            _builder(key, subject=x509.Name([]), issuer=root.subject, now=now, lifetime=LEAF_LIFETIME)
+            _builder(
+                key, subject=x509.Name([]), issuer=root.subject, now=now, lifetime=LEAF_LIFETIME
+            )
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(
                 # The extension must be critical because the subject is empty.

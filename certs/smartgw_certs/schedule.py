@@ -52,7 +52,9 @@ class Failures:
     retry_after: int = 0
 
 
-def next_attempt(issued: IssuedCertificate | None, window: Period | None, failures: Failures, now: int) -> int:
+def next_attempt(
+    issued: IssuedCertificate | None, window: Period | None, failures: Failures, now: int
+) -> int:
     """Return the time of the next order, which is never earlier than `now`.
 
     Args:
@@ -71,7 +73,11 @@ def next_attempt(issued: IssuedCertificate | None, window: Period | None, failur
 
 def earliest_retry(failure_times: Sequence[int]) -> int:
     """Return the earliest retry time that stays within the CA's limit on failed orders."""
-    return failure_times[-MAX_FAILURES_PER_HOUR] + HOUR if len(failure_times) >= MAX_FAILURES_PER_HOUR else 0
+    return (
+        failure_times[-MAX_FAILURES_PER_HOUR] + HOUR
+        if len(failure_times) >= MAX_FAILURES_PER_HOUR
+        else 0
+    )
 
 
 def earliest_reissue(issue_times: Sequence[int], validity: Period) -> int:
@@ -81,12 +87,18 @@ def earliest_reissue(issue_times: Sequence[int], validity: Period) -> int:
     """
     if not issue_times:
         return 0
-    return issue_times[-1] + min(HOUR << 2 * (len(issue_times) - 1), (validity.end - validity.start) // 3)
+    return issue_times[-1] + min(
+        HOUR << 2 * (len(issue_times) - 1), (validity.end - validity.start) // 3
+    )
 
 
 def next_preflight(failed_checks: int, last: int) -> int:
     """Return the time of the next preflight check, backing off exponentially after failures."""
-    return last + min(4 * HOUR, FIRST_PREFLIGHT_DELAY << min(failed_checks - 1, 20)) if failed_checks else 0
+    return (
+        last + min(4 * HOUR, FIRST_PREFLIGHT_DELAY << min(failed_checks - 1, 20))
+        if failed_checks
+        else 0
+    )
 
 
 def renewal_time(issued: IssuedCertificate, window: Period | None) -> int:

@@ -89,7 +89,8 @@ class NameServerClient:
             zone, names = cut
             servers = await self._addresses_of(names)
         return ZoneAnswers(
-            _text(zone), {server: _parse_answer(message, question) for server, message in messages.items()}
+            _text(zone),
+            {server: _parse_answer(message, question) for server, message in messages.items()},
         )
 
     async def query_parent(self, zone: str) -> dict[str, DnsAnswer]:
@@ -107,7 +108,9 @@ class NameServerClient:
         names = sorted(map(dns.name.from_text, servers))[:MAX_NAME_SERVERS]
         found = await self._query_all(await self._addresses_of(names), question, kind)
         return {
-            server: _parse_answer(found[server], question) if server in found else DnsAnswer("no address")
+            server: _parse_answer(found[server], question)
+            if server in found
+            else DnsAnswer("no address")
             for server in map(_text, names)
         }
 
@@ -200,7 +203,9 @@ class NameServerClient:
         now = asyncio.get_running_loop().time()
         at = max(now, self._next_query_at.get(ip, 0.0))
         if len(self._next_query_at) >= MAX_PACED_SERVERS:
-            self._next_query_at = {other: due for other, due in self._next_query_at.items() if due > now}
+            self._next_query_at = {
+                other: due for other, due in self._next_query_at.items() if due > now
+            }
         self._next_query_at[ip] = at + 1 / QUERIES_PER_SECOND
         await asyncio.sleep(at - now)
 

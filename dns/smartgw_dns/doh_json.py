@@ -125,7 +125,9 @@ def _head(qname: bytes, rdtype: int, rcode: int, *, aa: bool, tc: bool, ra: bool
 def _local_records(owned: OwnedRRset) -> Iterator[dict[str, Any]]:
     rrset, name = owned.rrset, text_of(owned.owner)
     for rdata in rrset.rdatas:
-        text = (_cached_text if len(rdata) <= _MAX_CACHED_RDATA_BYTES else _text)(rrset.rdtype, rdata)
+        text = (_cached_text if len(rdata) <= _MAX_CACHED_RDATA_BYTES else _text)(
+            rrset.rdtype, rdata
+        )
         yield {"name": name, "type": rrset.rdtype, "TTL": rrset.ttl, "data": text}
 
 

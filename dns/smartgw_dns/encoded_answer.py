@@ -20,11 +20,11 @@ from smartgw_dns.zones.zone import (
     DNAME,
     NSEC,
     RRSIG,
-    MatchKind,
     Match,
+    MatchKind,
     Zone,
-    name_of,
     label_offsets,
+    name_of,
 )
 
 MAX_MESSAGE_BYTES = 65_535
@@ -106,7 +106,9 @@ def encode_for_name(
     return encoded, len(place.key) == len(qname) and place.fit in (MatchKind.EXACT, MatchKind.CUT)
 
 
-def _write_open(answer: Answer, placeholder: bytes, account: object, zone: SignedZone) -> EncodedAnswer:
+def _write_open(
+    answer: Answer, placeholder: bytes, account: object, zone: SignedZone
+) -> EncodedAnswer:
     """Encode an answer for all gaps. It has no optional addresses, so that a proof can follow."""
     proven = prove(replace(answer, additional=()), first_gap=False)
     written = write(proven, placeholder, account, zone)
@@ -138,7 +140,9 @@ def _placeholder_name(qname: bytes, place: Match) -> bytes | None:
     Its answer is valid for all such names unless the records contain the placeholder (see
     `_contains_placeholder`).
     """
-    if place.fit in (MatchKind.EXACT, MatchKind.DNAME) or (place.fit is MatchKind.CUT and place.key == qname.lower()):
+    if place.fit in (MatchKind.EXACT, MatchKind.DNAME) or (
+        place.fit is MatchKind.CUT and place.key == qname.lower()
+    ):
         return None
     end = _shared_suffix(place)
     prefix, remaining = b"", len(qname) - len(end)
@@ -177,7 +181,9 @@ def _contains_placeholder(answer: Answer, placeholder: bytes, place: Match) -> b
     rrsets = (*answer.answer, *answer.authority, *answer.additional)
     return any(
         (owned.owner != placeholder and owned.owner.lower().endswith(prefix))
-        or any(len(rdata) >= len(prefix) and prefix in rdata.lower() for rdata in owned.rrset.rdatas)
+        or any(
+            len(rdata) >= len(prefix) and prefix in rdata.lower() for rdata in owned.rrset.rdatas
+        )
         for owned in rrsets
     )
 
@@ -220,7 +226,9 @@ def _sections(
     return (answers, authority, additional), body
 
 
-def _encode_with_dnspython(qname: bytes, sections: tuple[tuple[OwnedRRset, ...], ...]) -> bytes | None:
+def _encode_with_dnspython(
+    qname: bytes, sections: tuple[tuple[OwnedRRset, ...], ...]
+) -> bytes | None:
     message = dns.message.QueryMessage(0)
     name, rdtype = name_of(qname), dns.rdatatype.A
     message.question.append(dns.rrset.RRset(name, dns.rdataclass.IN, rdtype))
@@ -249,6 +257,8 @@ def _encode_large(qname: bytes, rrsets: Iterable[OwnedRRset]) -> bytes:
             if offset <= _MAX_POINTER_OFFSET:
                 offsets[owned.owner] = offset
             body += owned.owner + records.pop(0)
-        owner = (0xC000 | offset).to_bytes(2, "big") if offset <= _MAX_POINTER_OFFSET else owned.owner
+        owner = (
+            (0xC000 | offset).to_bytes(2, "big") if offset <= _MAX_POINTER_OFFSET else owned.owner
+        )
         body += b"".join([owner + record for record in records])
     return bytes(body)

@@ -34,7 +34,9 @@ class Forwarder:
         counts: queries by result: answered, failed, or refused at the concurrency limit.
     """
 
-    def __init__(self, resolvers: Sequence[tuple[str, int]], *, max_concurrent: int = MAX_CONCURRENT_QUERIES) -> None:
+    def __init__(
+        self, resolvers: Sequence[tuple[str, int]], *, max_concurrent: int = MAX_CONCURRENT_QUERIES
+    ) -> None:
         self.counts = dict.fromkeys(("answered", "failed", "refused"), 0)
         self._free_slots = max_concurrent
         self._resolver = dns.asyncresolver.Resolver(configure=False)

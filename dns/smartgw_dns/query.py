@@ -151,7 +151,11 @@ def _plain_opt(packet: bytes, at: int) -> Edns | None:
     if length:
         cookie = packet[options + 4 :]
         option_length = packet[options + 2] << 8 | packet[options + 3] if length >= 4 else -1
-        if packet[options : options + 2] != _COOKIE or option_length != len(cookie) or not _is_valid_cookie_length(cookie):
+        if (
+            packet[options : options + 2] != _COOKIE
+            or option_length != len(cookie)
+            or not _is_valid_cookie_length(cookie)
+        ):
             return None
     head = _opt_head(packet, at)
     return None if head is None else Edns(head.payload, head.dnssec_ok, cookie)

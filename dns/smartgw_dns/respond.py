@@ -21,16 +21,25 @@ from smartgw_dns.encoded_answer import (
     EncodedAnswer,
     OpenGap,
     account_of,
-    write,
     encode_for_name,
+    write,
 )
-from smartgw_dns.query import HEADER, IN, OPT_BYTES, TYPE_AND_CLASS, Edns, Query, parse_general, parse_simple
-from smartgw_dns.rates import ResponseRateLimiter, RateVerdict
+from smartgw_dns.query import (
+    HEADER,
+    IN,
+    OPT_BYTES,
+    TYPE_AND_CLASS,
+    Edns,
+    Query,
+    parse_general,
+    parse_simple,
+)
+from smartgw_dns.rates import RateVerdict, ResponseRateLimiter
 from smartgw_dns.zones.catalog import (
     ANY,
     DS,
-    NOERROR,
     META_TYPES,
+    NOERROR,
     OFF_ZONE,
     UNKNOWN,
     Answer,
@@ -42,8 +51,8 @@ from smartgw_dns.zones.zone import (
     RRSIG,
     BytesMap,
     Entry,
-    MatchKind,
     Match,
+    MatchKind,
     Zone,
     label_rank,
     parent,
@@ -325,7 +334,9 @@ class Responder:
             return
         if len(self._families) >= _MAX_FAMILIES:
             self._families.clear()
-        response = self.message(query, encoded, "", max_bytes)  # without a cookie, any address will do
+        response = self.message(
+            query, encoded, "", max_bytes
+        )  # without a cookie, any address will do
         head, rest, splice = response[2:HEADER], response[end + TYPE_AND_CLASS :], None
         if (gap := encoded.gap) is not None and not int.from_bytes(head[:2]) & _TC:
             counted = head[:6] + (encoded.counts[1] + gap.records).to_bytes(2) + head[8:]
@@ -429,14 +440,18 @@ class Responder:
         kind = 0 if type_missing and qtype not in (NSEC, RRSIG) else qtype
         dnssec = query.edns is not None and query.edns.dnssec_ok
         cache_key = (zone.origin, place.key, kind, place.fit, len(qname), dnssec)
-        return self._encoded.get(cache_key) or _CacheMiss(zone, place, cache_key, account_of(place, qtype))
+        return self._encoded.get(cache_key) or _CacheMiss(
+            zone, place, cache_key, account_of(place, qtype)
+        )
 
     def _alias_lacks_type(self, place: Match, qname: bytes, qtype: int) -> bool:
         """Return whether an alias ends at a name without this type, so the answer is shared."""
         if place.fit is MatchKind.DNAME or qtype in (ANY, CNAME, DS) or place.entry.get(qtype):
             return False
         last = self._catalog.lookup_wire(qname, qtype).steps[-1].place
-        return last.fit is MatchKind.CUT or (last.fit is not MatchKind.DNAME and not last.entry.get(qtype))
+        return last.fit is MatchKind.CUT or (
+            last.fit is not MatchKind.DNAME and not last.entry.get(qtype)
+        )
 
     def _encode(self, miss: _CacheMiss, query: Query) -> EncodedAnswer:
         dnssec = query.edns is not None and query.edns.dnssec_ok
@@ -503,7 +518,12 @@ class Responder:
     def _opt(self, query: Query, edns: Edns, address: str, *, not_authoritative: bool) -> bytes:
         """Return a response's OPT record (RFC 6891 6.1.2), with a cookie if the client sent one."""
         cookie = edns.cookie[:CLIENT_BYTES]
-        opt = _opt(query.error, edns.dnssec_ok, not_authoritative=not_authoritative, with_cookie=bool(cookie))
+        opt = _opt(
+            query.error,
+            edns.dnssec_ok,
+            not_authoritative=not_authoritative,
+            with_cookie=bool(cookie),
+        )
         if not cookie:
             return opt
         fresh_cookie = server_cookie(self._secret, cookie, address.encode(), int(self._wall()))

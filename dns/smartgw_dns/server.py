@@ -176,11 +176,17 @@ class Server:
         """
         name = network(address)
         # With a low connection limit, reserve a quarter for other networks.
-        share = min(_MAX_CONNECTIONS_PER_NETWORK, max(2, self._max_connections - self._max_connections // 4))
+        share = min(
+            _MAX_CONNECTIONS_PER_NETWORK, max(2, self._max_connections - self._max_connections // 4)
+        )
         at_network_limit = self.per_network[name] >= share
         if not at_network_limit and len(self.connections) < self._max_connections:
             return True
-        oldest = next(connection for connection in self.connections if not at_network_limit or connection.network == name)
+        oldest = next(
+            connection
+            for connection in self.connections
+            if not at_network_limit or connection.network == name
+        )
         is_busy = oldest.deadline - self.idle + _MIN_IDLE_SECONDS > self.loop.time()
         if is_busy and (at_network_limit or not self.responder.is_secondary(address)):
             return False
@@ -289,12 +295,12 @@ class _Connection(asyncio.BufferedProtocol):
     __slots__ = (
         "_address",
         "_buffer",
-        "_write_paused",
-        "_retry_scheduled",
         "_paused",
+        "_retry_scheduled",
         "_server",
         "_transfer",
         "_transfer_deadline",
+        "_write_paused",
         "deadline",
         "network",
         "transport",
@@ -371,7 +377,11 @@ class _Connection(asyncio.BufferedProtocol):
                 if message is not None:
                     self.transport.write(len(message).to_bytes(_LENGTH_BYTES, "big") + message)
                     self._server.counts.answered_tcp += 1
-                if self._write_paused or self.transport.is_closing() or time.perf_counter() >= until:
+                if (
+                    self._write_paused
+                    or self.transport.is_closing()
+                    or time.perf_counter() >= until
+                ):
                     return True
         except Exception:  # one transfer must not stop the others
             _log.exception("DNS: a transfer to %s failed", self._address)
@@ -418,7 +428,11 @@ class _Connection(asyncio.BufferedProtocol):
         slow_limit = server.responder.slow_packets + _SLOW_PACKETS_PER_ITERATION
         deferred = False
         while end := _message_end(buffer, at):
-            if self._write_paused or len(answers) == _MESSAGES_PER_ITERATION or octets >= _BYTES_PER_ITERATION:
+            if (
+                self._write_paused
+                or len(answers) == _MESSAGES_PER_ITERATION
+                or octets >= _BYTES_PER_ITERATION
+            ):
                 break
             if server.responder.slow_packets >= slow_limit:
                 break

@@ -17,8 +17,8 @@ from types import TracebackType
 from typing import Final, Self
 
 from smartgw_hosts.boot import next_boot
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
-from smartgw_hosts.bus.connection import NatsAddress
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import ChallengeResponder
@@ -285,7 +285,9 @@ class HostAgent:
         self._boot = next_boot(self._boot_file)
         self._sequence = 0
         self._left_at = None
-        self._heartbeat_task = asyncio.create_task(self._send_heartbeats(), name="smartgw-host-heartbeats")
+        self._heartbeat_task = asyncio.create_task(
+            self._send_heartbeats(), name="smartgw-host-heartbeats"
+        )
         self._watch_task = asyncio.create_task(self._watch_challenges(), name="smartgw-host-watch")
         self.guard.start()
         await self.nats.start()
@@ -326,7 +328,9 @@ class HostAgent:
 
     def _on_skew(self, gateway: str, seconds: float) -> None:
         direction = "behind" if seconds > 0 else "ahead of"
-        text = f"this host's clock is {abs(seconds):.0f} s {direction} the clock of gateway {gateway}"
+        text = (
+            f"this host's clock is {abs(seconds):.0f} s {direction} the clock of gateway {gateway}"
+        )
         self._log(
             logging.WARNING,
             "skew",

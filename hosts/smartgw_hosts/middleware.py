@@ -86,7 +86,9 @@ class SmartgwASGI:
         await _send_asgi_response(send, status, answer)
 
 
-async def _send_asgi_response(send: Send, status: int, answer: bytes, *extra_headers: tuple[bytes, bytes]) -> None:
+async def _send_asgi_response(
+    send: Send, status: int, answer: bytes, *extra_headers: tuple[bytes, bytes]
+) -> None:
     headers = [
         (b"content-type", b"application/json"),
         (b"content-length", b"%d" % len(answer)),

@@ -178,7 +178,12 @@ class CachingResolver:
         cached_addresses = self._cached(name, owner)
         if cached_addresses is None:
             return ()
-        return tuple(sorted(cached_addresses.addresses(proven=True), key=lambda ip: ip != cached_addresses.proven))
+        return tuple(
+            sorted(
+                cached_addresses.addresses(proven=True),
+                key=lambda ip: ip != cached_addresses.proven,
+            )
+        )
 
     def learn(self, name: str, addresses: Iterable[str], owner: str = "") -> None:
         """Import addresses from another process's cache, unless the name is already cached."""
@@ -233,7 +238,9 @@ class CachingResolver:
         for slow, limit in ((False, self._threads), (True, self._threads // 2)):
             while self._running[slow] < limit and sum(self._running.values()) < self._threads:
                 # This skips fewer than `names_per_owner` lookups of each busy owner.
-                eligible = (x for x in self._waiting[slow] if x.owner.running < MAX_LOOKUPS_PER_OWNER)
+                eligible = (
+                    x for x in self._waiting[slow] if x.owner.running < MAX_LOOKUPS_PER_OWNER
+                )
                 lookup = next(eligible, None)
                 if lookup is None:
                     break

@@ -17,7 +17,12 @@ from smartgw_hosts.guard import (
     app_for_request,
     is_write,
 )
-from smartgw_hosts.ownership.source import ClustersSource, FetchedList, ClusterListUnavailable, NoListReason
+from smartgw_hosts.ownership.source import (
+    ClusterListUnavailable,
+    ClustersSource,
+    FetchedList,
+    NoListReason,
+)
 from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
@@ -85,7 +90,9 @@ class WriteGuard:
             raise verdict
         return verdict is Accept.SURE
 
-    def check_request(self, method: str, headers: Iterable[tuple[bytes, bytes]]) -> Accept | NotOwner:
+    def check_request(
+        self, method: str, headers: Iterable[tuple[bytes, bytes]]
+    ) -> Accept | NotOwner:
         """Check an HTTP request based on its method and headers.
 
         Reads are always allowed, and so are model calls, whose apps have no owner.
@@ -136,7 +143,9 @@ class WriteGuard:
                 self._log(logging.ERROR, "fault", text, error=error)
             await asyncio.sleep(MIN_POLL_INTERVAL)
             try:
-                async with asyncio.timeout(POLL_INTERVAL * random.uniform(0.9, 1.0) - MIN_POLL_INTERVAL):
+                async with asyncio.timeout(
+                    POLL_INTERVAL * random.uniform(0.9, 1.0) - MIN_POLL_INTERVAL
+                ):
                     await self._wake.wait()
             except TimeoutError:
                 pass
@@ -149,7 +158,9 @@ class WriteGuard:
                 answer = await source.fetch()
                 if isinstance(answer, FetchedList):
                     if answer.age >= LIST_GRACE_SECONDS:
-                        raise ClusterListUnavailable(f"its list was last confirmed {answer.age:g} s ago")
+                        raise ClusterListUnavailable(
+                            f"its list was last confirmed {answer.age:g} s ago"
+                        )
                     self._guard.update(answer.clusters, time.monotonic(), answer.age)
                     self._log_change(answer.clusters.epoch, f"from {source.name}")
                     return

@@ -79,7 +79,11 @@ def _python_licenses(fields: metadata.PackageMetadata) -> list[Any]:
         return [{"expression": expressions[0]}]
     # Some packages have the whole text in `License`.
     names = [name for name in fields.get_all("License") or () if 0 < len(name) < 80]
-    classifiers = [classifier for classifier in fields.get_all("Classifier") or () if classifier.startswith("License")]
+    classifiers = [
+        classifier
+        for classifier in fields.get_all("Classifier") or ()
+        if classifier.startswith("License")
+    ]
     return _named(names or [classifier.rpartition(" :: ")[2] for classifier in classifiers])
 
 
@@ -100,4 +104,8 @@ def _properties(**values: str) -> list[dict[str, str]]:
 
 if __name__ == "__main__":
     image_packages = debian_packages(Path(sys.argv[1])) if sys.argv[1:] else ()
-    print(json.dumps(build_sbom([*python_packages(), *dashboard_libraries(), *image_packages]), indent=1))
+    print(
+        json.dumps(
+            build_sbom([*python_packages(), *dashboard_libraries(), *image_packages]), indent=1
+        )
+    )

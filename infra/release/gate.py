@@ -151,8 +151,12 @@ def _package(component: Mapping[str, Any]) -> Package:
     kind = component["purl"].removeprefix("pkg:").partition("/")[0]
     if kind != "deb":
         return Package("PyPI" if kind == "pypi" else kind, component["name"], component["version"])
-    properties = {item["name"].removeprefix("smartgw:"): item["value"] for item in component["properties"]}
-    return Package(f"Debian:{properties['debian']}", properties["source_name"], properties["source_version"])
+    properties = {
+        item["name"].removeprefix("smartgw:"): item["value"] for item in component["properties"]
+    }
+    return Package(
+        f"Debian:{properties['debian']}", properties["source_name"], properties["source_version"]
+    )
 
 
 def _controls(packages: Collection[Package]) -> set[Package]:
@@ -173,7 +177,9 @@ def _exports(database: Path, packages: Collection[Package], today: date) -> Iter
         # Read every advisory: the scanner skips corrupt ones, and file times are unreliable.
         try:
             with zipfile.ZipFile(file) as export:
-                days = [json.loads(export.read(item))["modified"][:10] for item in export.namelist()]
+                days = [
+                    json.loads(export.read(item))["modified"][:10] for item in export.namelist()
+                ]
             newest = date.fromisoformat(max(days))
         except (zipfile.BadZipFile, zlib.error, ValueError, KeyError, TypeError) as error:
             raise Unchecked(f"{file} is empty or damaged: {error}") from None

@@ -177,7 +177,9 @@ class Codec(Generic[T]):
     def _object_schema(self, _: object, handler: GetCoreSchemaHandler) -> CoreSchema:
         schemas = {}
         for name, annotation in self._types.items():
-            alias = next((marker.name for marker in self._markers(name) if isinstance(marker, Alias)), None)
+            alias = next(
+                (marker.name for marker in self._markers(name) if isinstance(marker, Alias)), None
+            )
             schemas[name] = core_schema.typed_dict_field(
                 handler.generate_schema(annotation),
                 required=name not in self._optional,

@@ -115,7 +115,12 @@ class ErrorSpec:
     close: bool = False
 
 
-_DOWNSTREAM, _UPSTREAM, _PEER, _INTERNAL = ErrorSource.DOWNSTREAM, ErrorSource.UPSTREAM, ErrorSource.PEER, ErrorSource.INTERNAL
+_DOWNSTREAM, _UPSTREAM, _PEER, _INTERNAL = (
+    ErrorSource.DOWNSTREAM,
+    ErrorSource.UPSTREAM,
+    ErrorSource.PEER,
+    ErrorSource.INTERNAL,
+)
 
 # After a rejected message, the start of the next message is unknown, so the connection is closed
 # (RFC 9112 9.6).
@@ -631,7 +636,11 @@ def openai_error_fields(
     because these clients may show nothing else in their exceptions.
     """
     status = answer.status
-    kind = "server_error" if status >= 500 else _OPENAI_ERROR_TYPES.get(status, "invalid_request_error")
+    kind = (
+        "server_error"
+        if status >= 500
+        else _OPENAI_ERROR_TYPES.get(status, "invalid_request_error")
+    )
     code = "no_capacity" if reason is Reason.NO_UPSTREAM else reason.value
     fields: dict[str, object] = {"status": status, "type": kind}
     fields |= {"param": pointer[1:] or None, "code": code}
@@ -640,7 +649,11 @@ def openai_error_fields(
     return {"pointer": pointer, **fields} if pointer else fields
 
 
-_OPENAI_ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
+_OPENAI_ERROR_TYPES = {
+    401: "authentication_error",
+    403: "permission_error",
+    429: "rate_limit_error",
+}
 _LLM_TEXTS = {
     Reason.INVALID_REQUEST_BODY: "Invalid request.",
     Reason.BODY_TOO_LARGE: "The request body is too large.",

@@ -128,7 +128,7 @@ class MemoryPressure:
         near_limit: More than half of the limit is in use, so memory is sampled more often.
     """
 
-    __slots__ = ("_limit", "high", "critical", "near_limit")
+    __slots__ = ("_limit", "critical", "high", "near_limit")
 
     def __init__(self, limit: int | None) -> None:
         """Set the process's memory limit in bytes, or None for no limit."""

@@ -72,7 +72,8 @@ def canonical_label(text: str) -> str:
     label = text.lower()
     if not is_label(label):
         raise ValueError(
-            f"{safe_repr(text)}: must be 1 to 63 letters, digits and hyphens, and cannot start or end "
+            f"{safe_repr(text)}: must be 1 to 63 letters, digits and hyphens, and cannot start or "
+            "end "
             "with a hyphen"
         )
     if label.startswith("xn--"):
@@ -94,7 +95,9 @@ def canonical_hostname(text: str) -> str:
         )
     labels = name.split(".")
     if len(labels) < 2:
-        raise ValueError(f"{safe_repr(text)}: must have at least two labels, as in shop.example.com")
+        raise ValueError(
+            f"{safe_repr(text)}: must have at least two labels, as in shop.example.com"
+        )
     hostname = ".".join(map(canonical_label, labels))
     if len(hostname) > HOSTNAME_BYTES:
         raise ValueError(
@@ -114,7 +117,8 @@ def canonical_origin(text: str) -> str:
     _check_length(text, MAX_ORIGIN)
     if "*" in text:
         raise ValueError(
-            f"{safe_repr(text)}: must be scheme://host without wildcards, because listed origins may "
+            f"{safe_repr(text)}: must be scheme://host without wildcards, because listed origins "
+            "may "
             "send credentials. To allow every origin without credentials, set the response header "
             "Access-Control-Allow-Origin to * in the app's rules, or let the app handle CORS "
             "(cors_passthrough)"

@@ -78,7 +78,7 @@ class MapBuilder(Generic[K, V]):
     would block the event loop, so the owner of a large map frees them incrementally.
     """
 
-    __slots__ = ("_base", "_count", "_copied", "_parts", "replaced")
+    __slots__ = ("_base", "_copied", "_count", "_parts", "replaced")
 
     def __init__(self, base: PersistentMap[K, V]) -> None:
         self._base = base

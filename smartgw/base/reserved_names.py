@@ -36,7 +36,9 @@ class Reserved:
         names = ((name, f".{base}") for name in hostnames | {*bases} for base in bases)
         labels = {name.removesuffix(zone) for name, zone in names if name.endswith(zone)}
         return cls(
-            frozenset(labels | {PROOF_LABEL}), hostnames | {*bases}, tuple(f".{base}" for base in bases)
+            frozenset(labels | {PROOF_LABEL}),
+            hostnames | {*bases},
+            tuple(f".{base}" for base in bases),
         )
 
     def has_label(self, label: str) -> bool:

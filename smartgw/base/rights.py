@@ -50,7 +50,9 @@ def rights_from_claims(claims: Mapping[str, object], grantable: frozenset[Right]
         raise ValueError("may: this claim was renamed to permissions")
     tenants = _string_set(claims, "tenants")
     may = _string_set(claims, "permissions")
-    return ServiceRights(tenants, frozenset(right for right in grantable if may is None or right in may))
+    return ServiceRights(
+        tenants, frozenset(right for right in grantable if may is None or right in may)
+    )
 
 
 def _string_set(claims: Mapping[str, object], name: str) -> frozenset[str] | None:

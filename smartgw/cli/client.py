@@ -156,7 +156,12 @@ GATEWAY_OPTIONS = (
 
 def action(text: str, *arguments: Argument, run: Handler | None = None) -> Command:
     """Return an action that calls the API. It also accepts the connection options."""
-    return Command(help=text, epilog=GATEWAY_SELECTION_HELP, arguments=(*arguments, *inherited(*GATEWAY_OPTIONS)), run=run)
+    return Command(
+        help=text,
+        epilog=GATEWAY_SELECTION_HELP,
+        arguments=(*arguments, *inherited(*GATEWAY_OPTIONS)),
+        run=run,
+    )
 
 
 def endpoints(
@@ -221,7 +226,11 @@ def send_api_request(
     if endpoint.relay_to and _RELAYED_PATHS.fullmatch(path):
         path += ("&" if "?" in path else "?") + urlencode({"gateway": endpoint.relay_to})
     answer, authenticated = _send_once(endpoint, method, path, body, headers or {})
-    return answer if authenticated is None else _send_once(authenticated, method, path, body, headers or {})[0]
+    return (
+        answer
+        if authenticated is None
+        else _send_once(authenticated, method, path, body, headers or {})[0]
+    )
 
 
 def _send_once(
@@ -254,14 +263,19 @@ def _send_once(
     try:
         is_bulk = isinstance(body, bytes) or request_headers["Accept"] != "application/json"
         with progress.waiting(f"waiting for {endpoint.address} ..."):
-            connection, addresses = _connect(endpoint, LONG_TIMEOUT if is_bulk else endpoint.timeout)
+            connection, addresses = _connect(
+                endpoint, LONG_TIMEOUT if is_bulk else endpoint.timeout
+            )
             write_sent = method != "GET"
             connection.request(method, path, data, request_headers)
             response = connection.getresponse()
             raw_body = response.read(MAX_RESPONSE_BYTES)
         response_headers = {name.lower(): value for name, value in response.headers.items()}
         accepted_type = request_headers["Accept"]
-        if accepted_type != "application/json" and response_headers.get("content-type") == accepted_type:
+        if (
+            accepted_type != "application/json"
+            and response_headers.get("content-type") == accepted_type
+        ):
             value: Any = raw_body
         else:
             value = json.loads(raw_body) if raw_body else None
@@ -290,11 +304,17 @@ def _send_once(
         )
     if answer.status != 401 or endpoint.token is not None:
         return answer, None
-    token = credentials.load_operator_token(response_headers.get("www-authenticate", ""), nonce, addresses)
-    return answer, None if token is None else ApiEndpoint(addresses.address, token, endpoint.timeout)
+    token = credentials.load_operator_token(
+        response_headers.get("www-authenticate", ""), nonce, addresses
+    )
+    return answer, None if token is None else ApiEndpoint(
+        addresses.address, token, endpoint.timeout
+    )
 
 
-def _connect(endpoint: ApiEndpoint, timeout: float) -> tuple[http.client.HTTPConnection, ConnectionAddresses]:
+def _connect(
+    endpoint: ApiEndpoint, timeout: float
+) -> tuple[http.client.HTTPConnection, ConnectionAddresses]:
     """Open a direct connection to the gateway, bypassing any HTTP proxy."""
     match = _ADDRESS.fullmatch(endpoint.address)
     if match is None or int(match["port"] or 80) not in range(1, 65_536):
@@ -305,7 +325,11 @@ def _connect(endpoint: ApiEndpoint, timeout: float) -> tuple[http.client.HTTPCon
     sock = _open_socket(host, port, timeout)
     try:
         addresses = ConnectionAddresses(sock.getsockname()[0], *sock.getpeername()[:2])
-        if endpoint.token is not None and not tls and credentials.would_expose_token(host, addresses):
+        if (
+            endpoint.token is not None
+            and not tls
+            and credentials.would_expose_token(host, addresses)
+        ):
             raise CommandError(
                 f"refusing to send a token over plain HTTP: {host} resolves to the public address "
                 f"{addresses.host}; use https://, or pass the IP address directly"
@@ -428,7 +452,9 @@ class ApiClient:
         current = self.request("GET", path)
         gateway = self.responder
         if create and current.status == 404:
-            return send_api_request(gateway, "PUT", path + query, change({}), {"If-None-Match": "*"})
+            return send_api_request(
+                gateway, "PUT", path + query, change({}), {"If-None-Match": "*"}
+            )
         body = change(self.result(current, name=name))
         return send_api_request(gateway, "PUT", path + query, body, {"If-Match": str(current.etag)})
 
@@ -484,7 +510,8 @@ class ApiClient:
         if len(self.gateways) == 1:
             return 0
         return report_failed_gateways(
-            command, query_gateways(self.gateways, lambda gateway: ApiClient(gateway).get("/healthz"))
+            command,
+            query_gateways(self.gateways, lambda gateway: ApiClient(gateway).get("/healthz")),
         )
 
 

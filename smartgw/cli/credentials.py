@@ -66,7 +66,9 @@ def load_demo_credentials(folder: Path, *, explicit: bool) -> DemoCredentials:
     directory.
     """
     try:
-        data = read_trusted_file(folder / "demo.json", MAX_DEMO_FILE_BYTES, allow_other_owner=explicit)
+        data = read_trusted_file(
+            folder / "demo.json", MAX_DEMO_FILE_BYTES, allow_other_owner=explicit
+        )
         document = json.loads(data)
         addresses = tuple(str(cluster["internal"]) for cluster in document["clusters"])
         tokens = {

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from smartgw.cli import output
-from smartgw.cli.client import ApiEndpoint, send_api_request, query_gateways, response_body
+from smartgw.cli.client import ApiEndpoint, query_gateways, response_body, send_api_request
 
 CLUSTER_COLUMNS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
 GATEWAY_COLUMNS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")
@@ -127,11 +127,16 @@ def _by_cluster(overview: Overview) -> dict[str, tuple[list[Mapping[str, Any]], 
         running = sum(entry["state"] != "stopped" for entry in gateways)
         # A stopped gateway has usually been replaced, so count it only if the cluster would
         # otherwise lack redundancy.
-        result[cluster] = gateways, max(running, min(2, len(gateways)), expected_counts.get(cluster, 0))
+        result[cluster] = (
+            gateways,
+            max(running, min(2, len(gateways)), expected_counts.get(cluster, 0)),
+        )
     return result
 
 
-def _format_ready_count(gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool) -> str:
+def _format_ready_count(
+    gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool
+) -> str:
     if connected and total and not gateways:
         # The gateways may be down or use a different NATS. `cluster_unreachable` shows which.
         return "no reports"
@@ -162,7 +167,9 @@ def warnings(overview: Overview) -> Iterator[str]:
         return
     for cluster, (gateways, total) in _by_cluster(overview).items():
         ready = [entry["gateway"] for entry in gateways if entry["state"] == "ready"]
-        down = [entry["gateway"] for entry in gateways if entry["state"] in ("not_responding", "silent")]
+        down = [
+            entry["gateway"] for entry in gateways if entry["state"] in ("not_responding", "silent")
+        ]
         if down:
             more = f" and {len(down) - 5} more" if down[5:] else ""
             yield f"No response from {', '.join(down[:5])}{more} in cluster {cluster}."

@@ -97,7 +97,9 @@ def _system_addresses(default: str) -> set[str]:
 
 def _configured_address(path: Path, default: str) -> str:
     """Read `listen.internal` from a configuration file. Raises OSError or ValueError."""
-    settings = tomllib.loads(credentials.read_trusted_file(path, _MAX_FILE_BYTES, allow_other_owner=True).decode())
+    settings = tomllib.loads(
+        credentials.read_trusted_file(path, _MAX_FILE_BYTES, allow_other_owner=True).decode()
+    )
     listen = settings.get("listen")
     address = listen.get("internal") if isinstance(listen, dict) else None
     return _connectable(address) if isinstance(address, str) else default

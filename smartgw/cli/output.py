@@ -50,7 +50,9 @@ def redraw(lines: Iterable[str], reserved_lines: int) -> None:
     max_lines = os.get_terminal_size(sys.stdout.fileno()).lines - reserved_lines - 1
     wrapped = [part for line in lines for part in wrap_line(sanitize(line), width())]
     if len(wrapped) > max_lines:
-        wrapped[max_lines - 1 :] = [f"... and {len(wrapped) - max_lines + 1} more lines; see smartgw top"]
+        wrapped[max_lines - 1 :] = [
+            f"... and {len(wrapped) - max_lines + 1} more lines; see smartgw top"
+        ]
     print("\x1b[2J\x1b[H" + "\n".join(wrapped))
 
 
@@ -86,7 +88,10 @@ def report(lines: Iterable[str], file: TextIO) -> None:
         if file.isatty():
             columns = min(WIDTH, width(file))
             clauses = pack_lines("", line.split("; "), "; ", columns)
-            print("\n".join(part for clause in clauses for part in wrap_line(clause, columns)), file=file)
+            print(
+                "\n".join(part for clause in clauses for part in wrap_line(clause, columns)),
+                file=file,
+            )
         else:
             print(line, file=file)
 
@@ -123,7 +128,9 @@ def with_label(label: str, text: str, columns: int | None = None) -> list[str]:
 
 def _wrap(text: str, columns: int) -> list[str]:
     """Wrap text without splitting words or timestamps. Always returns at least one line."""
-    lines = textwrap.wrap(_protect_timestamps(text), columns, break_on_hyphens=False, break_long_words=False)
+    lines = textwrap.wrap(
+        _protect_timestamps(text), columns, break_on_hyphens=False, break_long_words=False
+    )
     return [line.replace(_NO_BREAK, " ") for line in lines] or [""]
 
 
@@ -192,13 +199,19 @@ def _row_lines(cells: Sequence[str], widths: Sequence[int], indent: str) -> list
     parts = [_wrap(cell, cell_width) for cell, cell_width in zip(cells, widths, strict=True)]
     return [
         indent
-        + "".join(part.ljust(cell_width) + _COLUMN_GAP for part, cell_width in zip(line, widths, strict=True))
+        + "".join(
+            part.ljust(cell_width) + _COLUMN_GAP
+            for part, cell_width in zip(line, widths, strict=True)
+        )
         for line in zip_longest(*parts, fillvalue="")
     ] or [indent]
 
 
 def listing(
-    headings: Sequence[str], rows: Sequence[Sequence[str]], empty_message: str, max_rows: int = MAX_ROWS
+    headings: Sequence[str],
+    rows: Sequence[Sequence[str]],
+    empty_message: str,
+    max_rows: int = MAX_ROWS,
 ) -> Iterator[str]:
     """Yield a table with up to `max_rows` rows, or `empty_message` if there are no rows."""
     if not rows:

@@ -99,7 +99,9 @@ def address(text: str) -> Address:
         if short := _SHORT_ADDRESS.fullmatch(text):
             scheme = "https" if short["port"].endswith("443") else "http"
             with suppress(AddressRefused):
-                full_address = parse_address(f"{scheme}://{short['host'] or '127.0.0.1'}:{short['port']}")
+                full_address = parse_address(
+                    f"{scheme}://{short['host'] or '127.0.0.1'}:{short['port']}"
+                )
                 hint = f"; did you mean {full_address}?"
         raise ValueError(f"{text[:80]!a} {error}{hint}") from None
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from smartgw.cli.output import wrap_line, width
+from smartgw.cli.output import width, wrap_line
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from smartgw.base.telemetry.problem import Severity, group_by_problem, urgency
-from smartgw.cli.output import abbreviate, with_label, sanitize, duration, table, width
+from smartgw.cli.output import abbreviate, duration, sanitize, table, width, with_label
 
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
@@ -13,8 +13,12 @@ MAX_PROBLEMS = 10
 
 def active_problems(reports: Iterable[Sequence[Mapping[str, Any]]]) -> list[Mapping[str, Any]]:
     """Merge several gateways' unresolved problems, without duplicates and most urgent first."""
-    unresolved = (problem for problems in reports for problem in problems if problem["resolved_at"] is None)
-    return sorted((duplicates[0] for duplicates in group_by_problem(unresolved, _identity)), key=_urgency)
+    unresolved = (
+        problem for problems in reports for problem in problems if problem["resolved_at"] is None
+    )
+    return sorted(
+        (duplicates[0] for duplicates in group_by_problem(unresolved, _identity)), key=_urgency
+    )
 
 
 def _identity(problem: Mapping[str, Any]) -> tuple[str, str, str, str]:

@@ -5,8 +5,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from smartgw.cli.client import ApiClient, ApiEndpoint, send_api_request, query_gateways, response_body, segment
-from smartgw.cli.output import with_label, table
+from smartgw.cli.client import (
+    ApiClient,
+    ApiEndpoint,
+    query_gateways,
+    response_body,
+    segment,
+    send_api_request,
+)
+from smartgw.cli.output import table, with_label
 
 MAX_ROWS: Final = 20
 MAX_REQUESTS: Final = 5
@@ -55,7 +62,9 @@ def traffic_lines(results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         yield from table([("GATEWAY", "HOST", "REQUESTS", "5XX", "MEDIAN"), *rows[:MAX_ROWS]])
         if len(rows) > MAX_ROWS:
             yield f"... and {len(rows) - MAX_ROWS} more (--json shows all)"
-    yield from failed_requests_table([request for gateway in reports for request in gateway["wrong"]])
+    yield from failed_requests_table(
+        [request for gateway in reports for request in gateway["wrong"]]
+    )
 
 
 def failed_requests_table(requests: Sequence[Mapping[str, Any]]) -> Iterator[str]:

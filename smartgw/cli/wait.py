@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from smartgw.cli.client import TIMEOUT, ApiClient, connect
-from smartgw.cli.output import with_label, plural, print_result
+from smartgw.cli.output import plural, print_result, with_label
 from smartgw.cli.parser import argument
 
 _DEFAULT_WAIT_SECONDS: Final = 15
@@ -39,7 +39,9 @@ def connect_for_write(args: argparse.Namespace) -> tuple[ApiClient, str]:
     return connect(args).with_timeout(TIMEOUT + seconds), f"?wait={seconds}" if seconds else ""
 
 
-def print_write_result(args: argparse.Namespace, result: Mapping[str, Any], lines: Iterable[str]) -> int:
+def print_write_result(
+    args: argparse.Namespace, result: Mapping[str, Any], lines: Iterable[str]
+) -> int:
     """Print the result of a write and any acknowledgments, and return the exit code."""
     return print_result(
         args,
@@ -56,7 +58,9 @@ def _ack_lines(result: Mapping[str, Any]) -> Iterator[str]:
     total = plural(len(acked) + len(refused) + len(silent), "gateways")
     yield f"Applied on {len(acked)}/{total}."
     for rejection in refused:
-        yield from with_label("  refused  ", f"{rejection['gateway']}: {rejection['reason']}: {rejection['detail']}")
+        yield from with_label(
+            "  refused  ", f"{rejection['gateway']}: {rejection['reason']}: {rejection['detail']}"
+        )
     if silent:
         yield from with_label("  silent   ", ", ".join(silent))
     if refused or silent:

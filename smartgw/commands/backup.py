@@ -102,7 +102,7 @@ def load_settings(args: argparse.Namespace) -> "Settings":
 
 def local_keys(settings: "Settings") -> dict[str, Path]:
     """Return the files of this gateway's encryption keys by key id. Raises CommandError."""
-    from smartgw.base.vault import key_files
+    from smartgw.base.encryption import key_files
     from smartgw_hosts import keyfile
 
     try:

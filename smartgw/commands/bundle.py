@@ -10,14 +10,14 @@ from urllib.parse import urlencode
 
 from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, action, connect
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import with_label, plural, print_result
-from smartgw.cli.parser import Command, argument, int_in_range, argument_type
+from smartgw.cli.output import plural, print_result, with_label
+from smartgw.cli.parser import Command, argument, argument_type, int_in_range
 from smartgw.features.changes.cli.files import diff_lines
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     BUNDLE,
-    SAFE_INTEGERS,
     MEDIA_TYPE,
+    SAFE_INTEGERS,
     Bundle,
     BundleHead,
     Checksums,
@@ -56,7 +56,9 @@ def _export(args: argparse.Namespace) -> int:
             temp_file.replace(args.file)
     except OSError as error:
         raise CommandError(f"{args.file}: cannot write the file ({error.strerror})") from None
-    return print_result(args, head.to_json(), [f"{args.file}: {len(data):,} bytes", *_summary_lines(head)])
+    return print_result(
+        args, head.to_json(), [f"{args.file}: {len(data):,} bytes", *_summary_lines(head)]
+    )
 
 
 def _check(args: argparse.Namespace) -> int:
@@ -81,7 +83,9 @@ def _check(args: argparse.Namespace) -> int:
         result = {"verdict": "nack", "reason": error.fault, "detail": error.detail}
         return print_result(args, result, [f"{args.file}: refused, {error}"], failed=True)
     assert loaded.head is not None
-    signature_note = "signed by this key" if args.key else "but its signature is NOT checked without --key"
+    signature_note = (
+        "signed by this key" if args.key else "but its signature is NOT checked without --key"
+    )
     return print_result(
         args,
         {"verdict": "ack" if args.key else "unverified", "reason": None, **loaded.head.to_json()},
@@ -111,7 +115,7 @@ def _diff(args: argparse.Namespace) -> int:
 
 def _changed_records(keys: list[str], old: Bundle, new: Bundle) -> Iterator[dict[str, Any]]:
     from smartgw.features.apps.records import RULE_PARTS
-    from smartgw.state.kinds import kind_of, describe_key
+    from smartgw.state.kinds import describe_key, kind_of
 
     for key in keys:
         # Skip rule parts, because their head record changes too and shows the full document.

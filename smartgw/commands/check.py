@@ -55,7 +55,9 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         settings_json = settings.model_dump(mode="json") if settings and not problems else None
         problems_json = [asdict(problem) for problem in problems]
-        print(json.dumps({"ok": not problems, "problems": problems_json, "settings": settings_json}))
+        print(
+            json.dumps({"ok": not problems, "problems": problems_json, "settings": settings_json})
+        )
     elif problems:
         report(map(str, problems), sys.stdout)
         print(f"{len(problems)} problem{'s' * (len(problems) != 1)}", file=sys.stderr)
@@ -108,8 +110,15 @@ def _check_clusters(settings: "Settings") -> "tuple[list[str], tuple[ConfigProbl
         ], ()
     except ListRefused as error:
         return [], (ConfigProblem(str(peers.file), "", None, str(error), "see docs/clusters.md"),)
-    view = ClusterView(Mode.FRESH if cluster_list.voters else Mode.UNKNOWN, settings.cluster, cluster_list)
-    lines = [f"  clusters   {peers.file}: {', '.join(cluster_list.voters) or 'none'}; epoch {cluster_list.epoch}"]
+    view = ClusterView(
+        Mode.FRESH if cluster_list.voters else Mode.UNKNOWN, settings.cluster, cluster_list
+    )
+    lines = [
+        (
+            f"  clusters   {peers.file}: {', '.join(cluster_list.voters) or 'none'}; epoch "
+            f"{cluster_list.epoch}"
+        )
+    ]
     key = keyfile.load(seed).public_key
     subject = Subject(SubjectKind.CLUSTER, settings.cluster)
     findings = directory_findings(view, key, str(peers.file), "")

@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from smartgw.cli.client import (
     GATEWAY_OPTIONS,
-    MAX_NAMES,
     GATEWAY_SELECTION_HELP,
+    MAX_NAMES,
     ApiClient,
     ApiEndpoint,
-    query_gateways,
     endpoints,
+    query_gateways,
 )
 from smartgw.cli.output import print_result
 from smartgw.cli.parser import Command, argument
@@ -92,7 +92,9 @@ def _ids(gateways: list[ApiEndpoint], kind: str) -> list[str]:
         sources = {"apps": (apps,), "hosts": (hosts,), "ids": (apps, hosts)}[kind]
         return {"ids": [identifier for names in sources for identifier in islice(names, MAX_NAMES)]}
 
-    results = query_gateways([replace(gateway, timeout=QUERY_TIMEOUT) for gateway in gateways], fetch_ids)
+    results = query_gateways(
+        [replace(gateway, timeout=QUERY_TIMEOUT) for gateway in gateways], fetch_ids
+    )
     ids = {identifier for gateway in results for identifier in gateway.get("ids", ())}
     return sorted(filter(_SHELL_SAFE_ID.fullmatch, ids))
 

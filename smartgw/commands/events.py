@@ -12,11 +12,11 @@ from smartgw.cli.client import (
     GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
-    query_gateways,
     endpoints,
+    query_gateways,
     report_failed_gateways,
 )
-from smartgw.cli.output import with_label, sanitize, width
+from smartgw.cli.output import sanitize, width, with_label
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
@@ -45,12 +45,18 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _show(
-    gateways: Sequence[ApiEndpoint], last_seen: dict[str, int], *, as_json: bool, following: bool = False
+    gateways: Sequence[ApiEndpoint],
+    last_seen: dict[str, int],
+    *,
+    as_json: bool,
+    following: bool = False,
 ) -> int:
     """Print the events after the numbers in `last_seen`, and update `last_seen`."""
 
     def fetch_events(gateway: ApiEndpoint) -> dict[str, Any]:
-        return dict(ApiClient(gateway).get(f"/api/v3/events?after={last_seen.get(gateway.address, 0)}"))
+        return dict(
+            ApiClient(gateway).get(f"/api/v3/events?after={last_seen.get(gateway.address, 0)}")
+        )
 
     results = query_gateways(gateways, fetch_events)
     events = []

@@ -15,9 +15,9 @@ from smartgw.cli.parser import (
     JSON,
     Command,
     argument,
+    argument_type,
     check_cluster,
     check_host,
-    argument_type,
     inherited,
 )
 from smartgw_hosts import keyfile

@@ -85,7 +85,7 @@ COMMANDS = {
         extras="terminal",
     ),
     "dashboard": Entry(
-        "smartgw.features.dashboard.cli.page", Group.INSPECT, "Open the web dashboard"
+        "smartgw.features.dashboard.cli.dashboard", Group.INSPECT, "Open the web dashboard"
     ),
     "events": Entry("smartgw.commands.events", Group.INSPECT, "Show recent events"),
     "apply": Entry(

@@ -22,14 +22,14 @@ from smartgw.base.hostnames import canonical_hostname
 from smartgw.base.os.scratch import ScratchFolder, write_private
 from smartgw.base.settings.values import is_email, split_host_port
 from smartgw.cli import progress
-from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable, send_api_request, response_body
+from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable, response_body, send_api_request
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import report
-from smartgw.cli.parser import Command, app_address, argument, int_in_range, argument_type
+from smartgw.cli.parser import Command, app_address, argument, argument_type, int_in_range
 from smartgw.commands.demo.children import Child, ChildFailed, ProcessGuard, stop_children, wait_for
 from smartgw.commands.demo.main import Interrupted, Signals
 from smartgw.commands.host.join import DEFAULT_RATE_LIMIT
-from smartgw.commands.proxy_files import APP, HOST, SiteFiles, wildcard_addresses, plan_site
+from smartgw.commands.proxy_files import APP, HOST, SiteFiles, plan_site, wildcard_addresses
 from smartgw.features.apps.cli.options import WRITABLE_FIELDS
 from smartgw.features.certificates.cli import root_path
 
@@ -200,7 +200,10 @@ class _Site:
         try:
             certificates = ApiClient(self._gateway).get("/api/v3/certificates")["certificates"]
             for certificate in certificates:
-                if certificate["name"] in self._names and certificate["state"] in ("missing", "ordering"):
+                if certificate["name"] in self._names and certificate["state"] in (
+                    "missing",
+                    "ordering",
+                ):
                     parts = filter(None, (certificate["reason"], certificate["hint"]))
                     details = "; ".join(parts)
                     return f"{certificate['name']} has no certificate: {details}" if details else ""

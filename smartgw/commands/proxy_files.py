@@ -17,13 +17,13 @@ from smartgw.commands.demo.cluster import (
     INTERNAL_PORT,
     NATS_PORT,
     PortAllocator,
-    regenerate_key,
     has_ipv6,
     nats_binary,
+    regenerate_key,
     toml,
 )
 from smartgw_hosts import keyfile
-from smartgw_hosts.bus.user_key import user_key
+from smartgw_hosts.nats_client.user_key import user_key
 from smartgw_hosts.protocol.enrollment import enrollment_entry
 
 APP: Final = "site"
@@ -186,7 +186,9 @@ class SiteFiles:
             # There is no load balancer to notify, and Ctrl-C should not wait for endless streams.
             "processes": {"shutdown_delay": 0, "stream_drain_timeout": 0},
         }
-        return toml(top) + "".join(f"\n[{name}]\n{toml(values)}" for name, values in sections.items())
+        return toml(top) + "".join(
+            f"\n[{name}]\n{toml(values)}" for name, values in sections.items()
+        )
 
     def _nats_conf(self) -> str:
         store_dir = json.dumps(str(self.folder / "nats"))

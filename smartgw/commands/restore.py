@@ -109,11 +109,15 @@ async def _restore(
     if backup is not None and BucketKind.STATE in pending:
         newer = _changes_only_on_gateway(backup, live[BucketKind.STATE], settings)
     if newer:
-        print_progress(f"This gateway's copy of the state has {newer:,} changes that the backup lacks.")
+        print_progress(
+            f"This gateway's copy of the state has {newer:,} changes that the backup lacks."
+        )
     force_required = bool(in_use or newer)
     report = {"changes": changes, "needs_force": force_required, "dry_run": args.dry_run}
     if args.dry_run:
-        print_progress(f"Nothing was written.{' The restore needs --force.' if force_required else ''}")
+        print_progress(
+            f"Nothing was written.{' The restore needs --force.' if force_required else ''}"
+        )
         return report
     if newer and not args.force:
         raise CommandError(
@@ -139,7 +143,9 @@ async def _restore(
             raise CommandError(f"{error}. The restore is incomplete; run it again") from None
         print_progress(f"{client.name(kind)}: restored and verified")
     if args.from_gateway and BucketKind.USAGE in pending:
-        print_progress("Gateways have no copy of past usage. Use: smartgw restore --only usage FILE")
+        print_progress(
+            "Gateways have no copy of past usage. Use: smartgw restore --only usage FILE"
+        )
     return report
 
 

@@ -73,7 +73,9 @@ def run(args: argparse.Namespace) -> int:
     raise_open_file_limit()
     try:
         inherited_sockets = activated_sockets(os.environ, os.getpid())
-        uvloop.run(_serve(settings, read_settings, inherited_sockets, early_sighups, as_json=args.json))
+        uvloop.run(
+            _serve(settings, read_settings, inherited_sockets, early_sighups, as_json=args.json)
+        )
     except EnrollmentError as error:
         raise CommandError(f"the enrollment file is invalid\n{error}") from None
     except OSError as error:

@@ -11,9 +11,18 @@ from typing import Any
 
 from smartgw.cli import client, installation
 from smartgw.cli.client import GATEWAY_SELECTION_HELP, ApiClient, ApiEndpoint, Unreachable
-from smartgw.cli.output import sanitize, duration, pack_lines, plural, redraw, print_lines, table, width
+from smartgw.cli.output import (
+    duration,
+    pack_lines,
+    plural,
+    print_lines,
+    redraw,
+    sanitize,
+    table,
+    width,
+)
 from smartgw.cli.parser import Command, argument
-from smartgw.cli.tables import MAX_PROBLEMS, MAX_ROWS, hosts_table, active_problems, problem_lines
+from smartgw.cli.tables import MAX_PROBLEMS, MAX_ROWS, active_problems, hosts_table, problem_lines
 
 WATCH_INTERVAL = 2.0
 
@@ -40,7 +49,8 @@ def _show(endpoints: Sequence[ApiEndpoint], args: argparse.Namespace) -> int:
         return {"status": status, "hosts": hosts, "problems": problems}
 
     results = client.query_gateways(
-        endpoints, lambda target: {**details(target), "installation": installation.fetch_overview(target)}
+        endpoints,
+        lambda target: {**details(target), "installation": installation.fetch_overview(target)},
     )
     responses = [
         (endpoint, gateway.pop("installation"))
@@ -134,11 +144,15 @@ def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
             "listens", [*gateway.get("http", []), f"internal {gateway.get('internal')}"]
         )
     readiness = status.get("readiness", {})
-    yield from _labeled_line("ready", ["yes" if readiness.get("ready") else f"no: {_unready_reasons(readiness)}"])
+    yield from _labeled_line(
+        "ready", ["yes" if readiness.get("ready") else f"no: {_unready_reasons(readiness)}"]
+    )
     if drained := status.get("gateway", {}).get("drained_hosts"):
         undo = "smartgw undrain --host ID"
         more = f" and {len(drained) - 5} more" if len(drained) > 5 else ""
-        yield from _labeled_line("drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo])
+        yield from _labeled_line(
+            "drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo]
+        )
     if bus := status.get("nats_client"):
         values = ["connected" if bus.get("connected") else "disconnected"]
         values += [
@@ -175,7 +189,9 @@ def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
     if workers := status.get("workers"):
         values = [f"{sum(worker['serving'] for worker in workers)} of {len(workers)} serving"]
         restarts = sum(worker["restarts"] for worker in workers)
-        yield from _labeled_line("workers", [*values, *([plural(restarts, "restarts")] if restarts else [])])
+        yield from _labeled_line(
+            "workers", [*values, *([plural(restarts, "restarts")] if restarts else [])]
+        )
     if refused := _counts(status.get("discovery", {}).get("refused", {})):
         yield from _labeled_line("refused", [f"NATS messages: {refused[0]}", *refused[1:]])
     if dropped := status.get("access_log", {}).get("dropped"):
@@ -194,7 +210,9 @@ def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
         yield from _labeled_line("NATS", servers)
     for bucket in nats.get("buckets", ()):
         if bucket["error"]:
-            yield from _labeled_line("bucket", [f"{bucket['name']}: replicas unknown ({bucket['error']})"])
+            yield from _labeled_line(
+                "bucket", [f"{bucket['name']}: replicas unknown ({bucket['error']})"]
+            )
             continue
         replicas = bucket["replicas"]
         current = sum(replica["state"] in ("leader", "current") for replica in replicas)

@@ -48,7 +48,9 @@ def run(args: argparse.Namespace) -> int:
         *(f"{change:<7} {name}" for name, change in (differences or {}).items()),
     ]
     if differences == {}:
-        lines.append(f"all {len(build_info.sources) + len(build_info.compiled)} files match the build record")
+        lines.append(
+            f"all {len(build_info.sources) + len(build_info.compiled)} files match the build record"
+        )
     print_result(args, result, "\n".join(lines))
     if differences:
         raise CommandError("the installed files differ from the build record; reinstall the wheel")

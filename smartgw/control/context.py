@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from smartgw.control.workers.data_plane import DataPlane
     from smartgw.proxy.worker.drain import DrainController
     from smartgw.routing.clusters.view import ClusterView
-    from smartgw.state.desired import ConfigState
+    from smartgw.state.config_state import ConfigState
     from smartgw.state.service import SyncedState
     from smartgw.state.store import JetStreamStore
-    from smartgw_hosts.bus.client import NatsClient
+    from smartgw_hosts.nats_client.client import NatsClient
 
 F = TypeVar("F", bound="Feature")
 

@@ -31,7 +31,7 @@ from smartgw.control.workers.reload import ReloadStatus
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints
 from smartgw.proxy.worker.drain import DrainController, DrainStep
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.service import SharedState, reserved_names
 
 _REFUSE_DELAY_SECONDS = 0.5
@@ -66,7 +66,9 @@ class Core(Context):
         self.reloads = ReloadStatus(self.started_at)
         self.counter_store = CounterStore(settings)
         self.drain = DrainController(settings.processes, self._drain_step, self._connections)
-        self.credentials = Credentials(settings.auth, Operator(), partial(load_gateway_identity, settings))
+        self.credentials = Credentials(
+            settings.auth, Operator(), partial(load_gateway_identity, settings)
+        )
         self.audit = Audit(
             settings.log.audit, settings.gateway, settings.cluster, on_change=self.changes.record
         )
@@ -216,7 +218,9 @@ class Core(Context):
             # Refuse clients once no worker polls the sockets anymore. Closing the sockets would
             # free the addresses, and undoing the drain might not get them back.
             loop = asyncio.get_running_loop()
-            self._refuse_timer = loop.call_later(_REFUSE_DELAY_SECONDS, refuse_clients, self.listeners.public)
+            self._refuse_timer = loop.call_later(
+                _REFUSE_DELAY_SECONDS, refuse_clients, self.listeners.public
+            )
         elif step is DrainStep.RELEASE:
             for sock in self.listeners.public:
                 sock.close()

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
     from smartgw.control.api.operations import AccessGuard, BoundOperation
     from smartgw.control.handover import Takeover
-    from smartgw.state.desired import ConfigState, StateDiff
+    from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class Tag(NamedTuple):

@@ -402,7 +402,9 @@ def _sockets_from_fds(fds: Sequence[int]) -> list[socket.socket]:
 
 
 def _handover_error(error: Exception, path: str) -> HandoverFailed:
-    cause = "it is stuck or busy with another handover" if isinstance(error, TimeoutError) else error
+    cause = (
+        "it is stuck or busy with another handover" if isinstance(error, TimeoutError) else error
+    )
     return HandoverFailed(0, f"the running gateway did not hand over: {cause}", path)
 
 
@@ -420,7 +422,9 @@ async def _read_exactly(sock: socket.socket, count: int) -> bytes:
     """Read `count` bytes, or fewer if the peer has closed the connection."""
     loop = asyncio.get_running_loop()
     data = b""
-    while len(data) < count and (chunk := await loop.sock_recv(sock, min(count - len(data), 65536))):
+    while len(data) < count and (
+        chunk := await loop.sock_recv(sock, min(count - len(data), 65536))
+    ):
         data += chunk
     return data
 

@@ -11,7 +11,7 @@ from smartgw.base.telemetry.problem import GATEWAY_SUBJECTS
 from smartgw.control.context import Context
 from smartgw.control.health import history
 from smartgw.control.health.heartbeat import gateway_subject
-from smartgw.state.desired import StateDiff
+from smartgw.state.config_state import StateDiff
 
 _SETTLE_MARGIN = 1.0
 _log = logging.getLogger("smartgw.app")

@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from smartgw.base.telemetry.traffic_counts import VariantKey, TrafficCounts
+from smartgw.base.telemetry.traffic_counts import TrafficCounts, VariantKey
 from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, count_usage, summarize_failure
 
 FLUSH_INTERVAL = 0.1
@@ -134,9 +134,10 @@ class _Writer(threading.Thread):
         except OSError:
             return False
         fd_stat = os.fstat(self._fd)
-        return (path_stat.st_dev, path_stat.st_ino) == (fd_stat.st_dev, fd_stat.st_ino) or not stat.S_ISREG(
-            fd_stat.st_mode
-        )
+        return (path_stat.st_dev, path_stat.st_ino) == (
+            fd_stat.st_dev,
+            fd_stat.st_ino,
+        ) or not stat.S_ISREG(fd_stat.st_mode)
 
     def _close(self) -> None:
         if self._path is not None and self._fd >= 0:
@@ -215,7 +216,9 @@ class AccessLog:
         counts, self._traffic = self._traffic, TrafficCounts()
         failed_requests, self._failed_requests = self._failed_requests, {}
         counts.failed_requests.extend(
-            summarize_failure(kind, entry) for kind, entries in failed_requests.items() for entry in entries
+            summarize_failure(kind, entry)
+            for kind, entries in failed_requests.items()
+            for entry in entries
         )
         return counts
 

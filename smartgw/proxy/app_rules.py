@@ -6,20 +6,20 @@ from dataclasses import replace
 from functools import partial
 from typing import cast
 
+from smartgw.base.encryption import Encryptor, reveal
 from smartgw.base.hostnames import canonical_label
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Reveal, Secret
 from smartgw.base.settings.trusted_headers import FROM_PROXIES
-from smartgw.base.vault import Encryptor, reveal
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import read_plugin
-from smartgw.routing.rules.document import Rules, RulesViolation, RulesRefused
+from smartgw.routing.rules.document import Rules, RulesRefused, RulesViolation
 from smartgw.routing.rules.form import FieldReader
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.reader import Readers, read_plugins, read_rules
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.transport import headers
-from smartgw_hosts.http.heads import HOST, CAPTURED_AND_FORWARDED, MARK, PASS
+from smartgw_hosts.http.heads import CAPTURED_AND_FORWARDED, HOST, MARK, PASS
 from smartgw_hosts.protocol.strict_json import parse_object
 
 _NAMES = headers.request_names(FROM_PROXIES)
@@ -81,7 +81,9 @@ def with_compiled_rules(update: AppUpdate, encryptor: Encryptor | None = None) -
     if update.rules is None:
         return update
     try:
-        rules = read(parse_object(update.rules), _secret_resolver(encryptor, update.secrets), strict=False)
+        rules = read(
+            parse_object(update.rules), _secret_resolver(encryptor, update.secrets), strict=False
+        )
         table = RouteTable(update.app_id, rules)
     except Exception as error:
         # The rules come from another version or triggered a bug. Either way, other apps must not be
@@ -91,7 +93,9 @@ def with_compiled_rules(update: AppUpdate, encryptor: Encryptor | None = None) -
     return replace(update, policy=replace(update.policy, rules=table), rules=None)
 
 
-def platform_plugins(update: PlatformUpdate, encryptor: Encryptor | None) -> tuple[PluginEntry, ...] | None:
+def platform_plugins(
+    update: PlatformUpdate, encryptor: Encryptor | None
+) -> tuple[PluginEntry, ...] | None:
     """Return the stored platform-wide plugins, or None if they cannot be parsed."""
     if update.rules is None:
         return ()

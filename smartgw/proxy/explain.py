@@ -18,7 +18,13 @@ from smartgw.proxy.load_balancer import is_failing
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.sticky import explain_affinity
 from smartgw.routing import cors
-from smartgw.routing.clusters.failover import NextAction, Outcome, AttemptTarget, RetryPlan, owner_elsewhere
+from smartgw.routing.clusters.failover import (
+    AttemptTarget,
+    NextAction,
+    Outcome,
+    RetryPlan,
+    owner_elsewhere,
+)
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text
 from smartgw.routing.rules.routed import DeployedCall, Routed
@@ -344,18 +350,26 @@ class Explanation:
                 if vhost.hosts:
                     attempts.append(local)
             else:
-                first_attempt = plan.to_owner(owner, exchange.response_deadline, now, local=bool(vhost.hosts))
+                first_attempt = plan.to_owner(
+                    owner, exchange.response_deadline, now, local=bool(vhost.hosts)
+                )
                 if first_attempt is not None:
-                    attempts.append(self._describe_attempt(first_attempt.target, first_attempt.cluster, local))
+                    attempts.append(
+                        self._describe_attempt(first_attempt.target, first_attempt.cluster, local)
+                    )
             outcome = Outcome.REFUSED if attempts else Outcome.NOTHING
             while plan.attempt is not None and plan.next_action(outcome) is NextAction.NEXT:
                 plan.end(outcome, now, responded=False)
                 next_attempt = plan.next(now)
                 if next_attempt is None:
                     break
-                attempts.append(self._describe_attempt(next_attempt.target, next_attempt.cluster, local))
+                attempts.append(
+                    self._describe_attempt(next_attempt.target, next_attempt.cluster, local)
+                )
                 outcome = Outcome.REFUSED
-        ownership = f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
+        ownership = (
+            f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
+        )
         self._recorder.step("plan", ownership if view.peers else "single cluster")
         if not attempts:
             self._recorder.refuse("attempt", Reason.NO_UPSTREAM)
@@ -363,7 +377,9 @@ class Explanation:
         forwarded = attempts[0]["role"] != "local"
         self._result["outcome"] = "forwarded" if forwarded else "served"
         if vhost.policy.sticky is not None:
-            self._describe_sticky_host(exchange, vhost, attempts[0]["cluster"] if forwarded else None)
+            self._describe_sticky_host(
+                exchange, vhost, attempts[0]["cluster"] if forwarded else None
+            )
 
     def _model_attempts(self, first: DeployedCall) -> list[dict[str, Any]]:
         """List the hosts and clusters of each deployment in the order of fallback."""
@@ -378,12 +394,18 @@ class Explanation:
             if deployed.remote:
                 peers = router.failover.isolated_copy().order(router.view, deployed.app_id)
                 candidates += [
-                    self._describe_attempt(AttemptTarget.PEER, cluster, {}) for cluster in peers if cluster not in deployed.skipped
+                    self._describe_attempt(AttemptTarget.PEER, cluster, {})
+                    for cluster in peers
+                    if cluster not in deployed.skipped
                 ]
-            attempts += [{**attempt, "deployment": deployed.deployment_id} for attempt in candidates]
+            attempts += [
+                {**attempt, "deployment": deployed.deployment_id} for attempt in candidates
+            ]
         return attempts
 
-    def _describe_sticky_host(self, exchange: Exchange, vhost: VirtualHost, remote_cluster: str | None) -> None:
+    def _describe_sticky_host(
+        self, exchange: Exchange, vhost: VirtualHost, remote_cluster: str | None
+    ) -> None:
         """Report the caller's sticky host. `remote_cluster` is set if a peer chooses it."""
         host = None
         if remote_cluster is not None:
@@ -396,7 +418,9 @@ class Explanation:
         self._result["sticky"] = {"host_id": host_id, "reason": reason}
         self._recorder.step("keep", f"{host_id or 'any host'}: {reason}")
 
-    def _local_attempt(self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()) -> dict[str, Any]:
+    def _local_attempt(
+        self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()
+    ) -> dict[str, Any]:
         candidates = [host for host in vhost.hosts if host.host_id not in skipped]
         pools = ((host, self._proxy.router.pools.pool_for(host)) for host in candidates[:MAX_HOSTS])
         hosts = [
@@ -433,7 +457,9 @@ class Explanation:
             return f"{Proof.ADDRESS_REFUSED.value}: {error.reason}"
         return ""
 
-    def _describe_attempt(self, role: AttemptTarget, cluster: str, local: dict[str, Any]) -> dict[str, Any]:
+    def _describe_attempt(
+        self, role: AttemptTarget, cluster: str, local: dict[str, Any]
+    ) -> dict[str, Any]:
         if role is AttemptTarget.LOCAL:
             return {"role": "local", "cluster": cluster, "circuit_open": False, **local}
         circuit_open = cluster in self._proxy.router.failover.open_circuits()

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
-from smartgw.base.fair_share import FairShare, connection_limits, can_acquire_share
+from smartgw.base.fair_share import FairShare, can_acquire_share, connection_limits
 from smartgw.base.hostname import hostname_of
 from smartgw.base.os import descriptors
 from smartgw.base.rights import DEFAULT_TENANT
@@ -40,7 +40,7 @@ from smartgw.routing.wellknown import is_reserved
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.syntax import HeadLimits
-from smartgw_hosts.tunnel.opening import PATH as TUNNEL_PATH
+from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
 
 if TYPE_CHECKING:
     from smartgw.base.settings.core import Settings
@@ -111,7 +111,9 @@ class Filters:
         self._upgrades = frozenset(name.lower().encode() for name in settings.proxy.upgrades)
         self._default_catalog = settings.proxy.default_catalog
         self._max_requests = settings.limits.requests
-        self._max_clients, _ = connection_limits(descriptors.open_file_limit(), settings.limits.connections)
+        self._max_clients, _ = connection_limits(
+            descriptors.open_file_limit(), settings.limits.connections
+        )
         self.limits.configure(settings)
         self.callers.configure(settings.auth)
         self.plugins.configure(settings.plugins)
@@ -148,7 +150,9 @@ class Filters:
         self.assign_request_id(exchange)
         noted = request.captured
         header_value = noted.get(headers.FORWARD)
-        forward_token = None if header_value is None else address.verify_forward_token(request, header_value)
+        forward_token = (
+            None if header_value is None else address.verify_forward_token(request, header_value)
+        )
         if forward_token is None:
             client, forwarding = address.forwarding(request)
             exchange.client = client
@@ -181,7 +185,9 @@ class Filters:
         """Decide whether the request is traced."""
         assert self.tracer is not None
         header_value = exchange.request.captured.get(headers.TRACEPARENT)
-        exchange.trace = self.tracer.sample(header_value, forwarded=exchange.forward_token is not None)
+        exchange.trace = self.tracer.sample(
+            header_value, forwarded=exchange.forward_token is not None
+        )
 
     def assign_request_id(self, exchange: Exchange) -> None:
         """Use the client's request ID if it is valid, or generate one."""
@@ -208,7 +214,11 @@ class Filters:
 
     def match(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Find the virtual host in the current snapshot and store it on the exchange (3.8)."""
-        snapshot, gateway_vhost, forward_token = self._router.snapshot, self._router.own_vhost, exchange.forward_token
+        snapshot, gateway_vhost, forward_token = (
+            self._router.snapshot,
+            self._router.own_vhost,
+            exchange.forward_token,
+        )
         if self.select_variant is not None:
             exchange.variant = self.select_variant(exchange)
             snapshot = self._router.table_of(exchange)
@@ -227,7 +237,11 @@ class Filters:
             vhost = snapshot.public_app(forward_token.app_id)
             if vhost is None and (forward_token.inside or forward_token.by_route):
                 vhost = snapshot.app(forward_token.app_id)
-                if vhost is not None and not forward_token.inside and _bypasses_catalog(exchange, vhost):
+                if (
+                    vhost is not None
+                    and not forward_token.inside
+                    and _bypasses_catalog(exchange, vhost)
+                ):
                     return Reason.NO_UPSTREAM
             if vhost is not None and exchange.routed is not None:
                 vhost = charged_app(exchange.routed, vhost, snapshot)
@@ -239,7 +253,9 @@ class Filters:
             # so they are ambiguous.
             client = b"X-Smartgw-Client: " + exchange.client.encode()
             exchange.forwarding = [client, *exchange.forwarding]
-            return _tunnel_or_default(exchange, None if gateway_vhost is not None else Reason.UNKNOWN_HOST)
+            return _tunnel_or_default(
+                exchange, None if gateway_vhost is not None else Reason.UNKNOWN_HOST
+            )
         elif vhost is None:
             vhost = snapshot.lookup(exchange.hostname)
             if vhost is None and exchange.downstream.client_address.private:
@@ -253,7 +269,9 @@ class Filters:
 
     def _match_edge_request(self, exchange: Exchange, snapshot: Snapshot) -> Reason | None:
         """Find the virtual host selected by the operator's edge proxy (15.16)."""
-        hostname_vhost = snapshot.lookup(exchange.hostname) if self.normalize_hostname(exchange) else None
+        hostname_vhost = (
+            snapshot.lookup(exchange.hostname) if self.normalize_hostname(exchange) else None
+        )
         found = edge.resolve_edge_request(exchange.request, hostname_vhost, snapshot)
         if found is None:
             return Reason.APP_NOT_SPECIFIED if snapshot.complete else Reason.NOT_READY
@@ -324,7 +342,9 @@ class Filters:
             return FilterAction.PREFLIGHT
         vhost = exchange.vhost
         assert vhost is not None
-        reason = self.admission_refusal(vhost, exchange.tenant, self._counters.requests_in_flight - 1)
+        reason = self.admission_refusal(
+            vhost, exchange.tenant, self._counters.requests_in_flight - 1
+        )
         if reason is None:
             self._in_flight.add(exchange.tenant, vhost.app_id)
             exchange.admitted = True
@@ -348,7 +368,9 @@ class Filters:
         """Return the capacity limit that blocks another request for the app, or None."""
         if self._handler.shedding:
             return CapacityLimit.MEMORY
-        if not can_acquire_share(self._max_requests, others, self._in_flight.usage(tenant, vhost.app_id)):
+        if not can_acquire_share(
+            self._max_requests, others, self._in_flight.usage(tenant, vhost.app_id)
+        ):
             return CapacityLimit.REQUESTS
         if tenant and not self._may_connect(tenant, others):
             return CapacityLimit.TENANT_CONNECTIONS

@@ -37,7 +37,10 @@ class HttpsRules:
         names: set[bytes] = set()
         for order in orders:
             names.update(map(str.encode, order.names))
-            answers |= {_ACME_PATH + token.encode(): key_authorization for token, key_authorization in order.answers.items()}
+            answers |= {
+                _ACME_PATH + token.encode(): key_authorization
+                for token, key_authorization in order.answers.items()
+            }
         self._answers = answers
         self._pending_names = frozenset(names)
 
@@ -47,7 +50,11 @@ class HttpsRules:
         Challenges for the app's own ACME orders are passed to the app (3.1).
         """
         target = exchange.request.target
-        if not self._pending_names or exchange.forward_token is not None or not target.startswith(_ACME_PATH):
+        if (
+            not self._pending_names
+            or exchange.forward_token is not None
+            or not target.startswith(_ACME_PATH)
+        ):
             return None
         answer = self._answers.get(target)
         if answer is None:

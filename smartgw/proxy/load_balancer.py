@@ -83,7 +83,10 @@ def pick(
                 shares=tuple(accumulate(weights)),
             )
     if first_host.failures or second_host.failures:
-        first_failing, second_failing = is_failing(first_host, app_id), is_failing(second_host, app_id)
+        first_failing, second_failing = (
+            is_failing(first_host, app_id),
+            is_failing(second_host, app_id),
+        )
         if first_failing != second_failing:
             # A host that fails fast has the fewest outstanding requests and would attract all
             # traffic.
@@ -92,7 +95,8 @@ def pick(
     # first test alone overloads low-weight hosts, and the second starves them.
     if (
         first_host.outstanding * second_host.weight > second_host.outstanding * first_host.weight
-        and (first_host.outstanding + 1) * second_host.weight > (second_host.outstanding + 1) * first_host.weight
+        and (first_host.outstanding + 1) * second_host.weight
+        > (second_host.outstanding + 1) * first_host.weight
     ):
         return second_host
     return first_host

@@ -20,7 +20,9 @@ from smartgw_hosts.http.heads import HTTP_2, ResponseHead
 _BEARER: Final = frozenset(
     (Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.CREDENTIAL_REVOKED)
 )
-_CATALOG_SATURATED: Final = replace(ERROR_SPECS[Reason.SATURATED], status=429, phrase="Too Many Requests")
+_CATALOG_SATURATED: Final = replace(
+    ERROR_SPECS[Reason.SATURATED], status=429, phrase="Too Many Requests"
+)
 _SENT_WORDS = {Sent.NONE: b"none", Sent.PARTIAL: b"partial", Sent.FULL: b"full"}
 """The values of `x-smartgw-request-sent` (contract 5.5)."""
 _REASONS_WITH_DETAIL = frozenset(
@@ -69,7 +71,11 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     elif reason in _NO_RESPONSE and _is_grpc_over_http1(exchange):
         detail = "; ".join(filter(None, (detail, grpc_errors.HTTP2_ADVICE)))
     vhost, call, extra_fields = exchange.vhost, exchange.call, None
-    if vhost is not None and vhost.policy.access is not None and vhost.policy.access.llm is not None:
+    if (
+        vhost is not None
+        and vhost.policy.access is not None
+        and vhost.policy.access.llm is not None
+    ):
         as_html = False
         pointer = "" if call is None else call.pointer
         extra_fields = errors.openai_error_fields(reason, answer, pointer, detail)
@@ -166,7 +172,9 @@ def add_forward_status(
     if other_epoch is None and exchange.reason is None and not declined:
         return
     sent = _SENT_WORDS[exchange.sent]
-    line = forward_status.line(exchange.reason, exchange.status, sent, other_epoch, declined=declined)
+    line = forward_status.line(
+        exchange.reason, exchange.status, sent, other_epoch, declined=declined
+    )
     if line is not None:
         lines.append(line)
 

@@ -113,7 +113,12 @@ def build_log_entry(exchange: Exchange, duration: float, own_cluster: str) -> En
     request, reason, routed = exchange.request, exchange.reason, exchange.routed
     if routed is not None and routed.received is not None:
         request = routed.received
-    vhost, pool, plan, forward_token = exchange.vhost, exchange.pool, exchange.plan, exchange.forward_token
+    vhost, pool, plan, forward_token = (
+        exchange.vhost,
+        exchange.pool,
+        exchange.plan,
+        exchange.forward_token,
+    )
     cluster = host = None
     if pool is not None:
         host = pool.host_id or None
@@ -175,7 +180,9 @@ def _call_cost(exchange: Exchange) -> CallCost:
     return (caller, None, None, None, None, None, 0) if call is None else call.cost(caller)
 
 
-def count(entries: Iterable[Entry], counts: TrafficCounts, failures: dict[str, deque[Entry]]) -> None:
+def count(
+    entries: Iterable[Entry], counts: TrafficCounts, failures: dict[str, deque[Entry]]
+) -> None:
     """Count finished requests by app and host, and keep the latest failures of each kind."""
     samples = _SECTION_SAMPLES
     for entry in entries:
@@ -183,7 +190,11 @@ def count(entries: Iterable[Entry], counts: TrafficCounts, failures: dict[str, d
         if status >= 500 and entry[_CAUSE]:
             # The client got a login service's own 5xx, which is not an error of the app.
             reason = _AUTH_UNAVAILABLE
-        if reason is not None or status >= 500 or (duration >= SLOW_REQUEST_SECONDS and status != 101):
+        if (
+            reason is not None
+            or status >= 500
+            or (duration >= SLOW_REQUEST_SECONDS and status != 101)
+        ):
             kind = reason or ("app_error" if status >= 500 else "slow")
             if kind not in failures:
                 failures[kind] = deque(maxlen=MAX_FAILURES_PER_KIND)

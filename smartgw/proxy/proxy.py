@@ -17,14 +17,14 @@ from smartgw.proxy.filters import Filters
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.local_reply import (
     Date,
-    error_response_for,
+    add_forward_status,
     confirms_upgrade,
+    error_response_for,
     grpc_media_type,
     is_grpc_stream,
     lacks_http2,
     local_reply,
     only_client_can_retry,
-    add_forward_status,
 )
 from smartgw.proxy.log_line import build_log_entry
 from smartgw.proxy.plugins.body import body_limit_detail
@@ -115,7 +115,9 @@ class Proxy(ExchangeHandler):
     def _apply_settings(self, settings: "Settings") -> None:
         proxy, traced = settings.proxy, self._traced
         salt_headers = proxy.cache_salt_header, proxy.media_salt_header
-        self.request_names = headers.request_names((*proxy.removed_headers, *salt_headers), traced=traced)
+        self.request_names = headers.request_names(
+            (*proxy.removed_headers, *salt_headers), traced=traced
+        )
         self.trusted_request_names = headers.trusted_request_names(salt_headers, traced=traced)
         self._base_domains = tuple(domain.encode() for domain in settings.base_domains)
         self.router.base_domains = self._base_domains
@@ -204,7 +206,11 @@ class Proxy(ExchangeHandler):
         if exchange.call is not None and self.router.calls.request_body(exchange, payload):
             return
         routed = exchange.routed
-        if routed is not None and routed.max_body_bytes is not None and exchange.received > routed.max_body_bytes:
+        if (
+            routed is not None
+            and routed.max_body_bytes is not None
+            and exchange.received > routed.max_body_bytes
+        ):
             if routed.held is None or exchange.upstream is not None:
                 self.fail(exchange, Reason.BODY_TOO_LARGE, body_limit_detail(routed.max_body_bytes))
             return
@@ -274,7 +280,9 @@ class Proxy(ExchangeHandler):
             if not exchange.request.expect:
                 return
             exchange.request.expect = False
-        is_http1_client = exchange.request.version < HTTP_2 and not exchange.downstream.client_address.cluster
+        is_http1_client = (
+            exchange.request.version < HTTP_2 and not exchange.downstream.client_address.cluster
+        )
         if head.status == 103 and is_http1_client:
             # Many HTTP/1.1 clients mistake 103 for the final response (RFC 8297 3).
             return
@@ -296,7 +304,9 @@ class Proxy(ExchangeHandler):
     def deliver(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         """Run the plugins on a final response and send it to the client."""
         if exchange.vhost is self.router.own_vhost:
-            limit_result = self.limits.handle_api_response(exchange, head.captured.get(headers.CALLER))
+            limit_result = self.limits.handle_api_response(
+                exchange, head.captured.get(headers.CALLER)
+            )
             if limit_result is not None:
                 self.refuse(exchange, limit_result)
                 return
@@ -343,7 +353,9 @@ class Proxy(ExchangeHandler):
         self._add_gateway_headers(exchange, head)
         lines = head.lines
         if exchange.routed is not None and exchange.routed.encoder is not None:
-            payload = self._encode_first_chunk(exchange, exchange.routed.encoder, head, payload, done)
+            payload = self._encode_first_chunk(
+                exchange, exchange.routed.encoder, head, payload, done
+            )
         if head.status == 426 and head.upgrade:
             # The client needs these headers to know what to upgrade to (RFC 9110 15.5.22).
             lines += [b"Connection: Upgrade", b"Upgrade: " + b", ".join(head.upgrade)]
@@ -509,7 +521,9 @@ class Proxy(ExchangeHandler):
         if exchange.status:
             exchange.reason = reason
             if reason is not Reason.CLIENT_STALLED and is_grpc_stream(exchange):
-                trailers = grpc_errors.status_lines(reason, error_response_for(exchange, reason), detail)
+                trailers = grpc_errors.status_lines(
+                    reason, error_response_for(exchange, reason), detail
+                )
                 exchange.downstream.send_end(exchange, trailers)
             else:
                 exchange.downstream.reset()
@@ -530,7 +544,9 @@ class Proxy(ExchangeHandler):
             probe_body = self.answer_probe(exchange)
             if probe_body is not None:
                 lines = [*_PROBE_LINES, b"Content-Length: %d" % len(probe_body)]
-                self._send_local_reply(exchange, status=200, lines=lines, body=probe_body, close=False)
+                self._send_local_reply(
+                    exchange, status=200, lines=lines, body=probe_body, close=False
+                )
                 return
         if reason is Reason.OVERLOADED or reason is Reason.SATURATED:
             detail = self._record_capacity_limit(exchange, reason) or detail
@@ -603,7 +619,9 @@ class Proxy(ExchangeHandler):
         payload = b"" if exchange.request.method == b"HEAD" else body
         exchange.sent_bytes = len(payload)
         if exchange.forward_token is not None:
-            add_forward_status(exchange, exchange.forward_token, exchange.view or self.router.view, lines)
+            add_forward_status(
+                exchange, exchange.forward_token, exchange.view or self.router.view, lines
+            )
         self.router.drop(exchange)
         exchange.downstream.send_head(exchange, status, b"", lines, len(body), payload, True, close)
         self.settle(exchange)

@@ -20,19 +20,19 @@ from smartgw.proxy.hooks import CallHandler, ModelRouting
 from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, pick
 from smartgw.routing.clusters.failover import (
     Attempt,
+    AttemptTarget,
     Failover,
     NextAction,
     Outcome,
-    AttemptTarget,
     RetryPlan,
 )
 from smartgw.routing.clusters.forward_status import parse
 from smartgw.routing.clusters.retries import (
-    NO_HOST,
-    NO_AVAILABLE_HOST,
-    PEER_REASONS,
     LOCAL_REASONS,
+    NO_AVAILABLE_HOST,
+    NO_HOST,
     OUTCOMES,
+    PEER_REASONS,
     RULES,
     UNREACHABLE,
     Failure,
@@ -158,7 +158,10 @@ class Router:
                 if vhost is None:
                     self._handler.fail(exchange, Reason.NO_UPSTREAM)
                     return
-            self._route_to(exchange, vhost if forward_token.hosts is None else vhost.for_upstream(forward_token.hosts))
+            self._route_to(
+                exchange,
+                vhost if forward_token.hosts is None else vhost.for_upstream(forward_token.hosts),
+            )
             return
         timeout = policy.head if routed is None else routed.timeout or policy.head
         if timeout is not None:
@@ -195,7 +198,9 @@ class Router:
             self.dispatch(exchange, None)
             return
         plan = self._new_plan(exchange, view)
-        first = plan.to_owner(owner, exchange.response_deadline, exchange.started, local=bool(target.hosts))
+        first = plan.to_owner(
+            owner, exchange.response_deadline, exchange.started, local=bool(target.hosts)
+        )
         self.forward(exchange, first)
 
     def _new_plan(self, exchange: Exchange, view: ClusterView) -> RetryPlan:
@@ -324,7 +329,9 @@ class Router:
             return previous
         target = self.table_of(exchange).app(previous.app_id)
         if target is not None:
-            exchange.target = target if previous.upstream is None else target.for_upstream(previous.upstream)
+            exchange.target = (
+                target if previous.upstream is None else target.for_upstream(previous.upstream)
+            )
             return exchange.target
         return None
 
@@ -356,7 +363,9 @@ class Router:
             request, target = exchange.request, exchange.target
             assert target is not None
             if exchange.routed is not None:
-                request = upstreams.build_upstream_request(exchange, exchange.routed, self.base_domains)
+                request = upstreams.build_upstream_request(
+                    exchange, exchange.routed, self.base_domains
+                )
             if exchange.forward is None:
                 if target.policy.sticky is not None:
                     request = sticky.for_host(target.policy.sticky, request)
@@ -553,7 +562,11 @@ class Router:
             return
         now, pool, attempts = self._loop.time(), exchange.pool, exchange.track_attempts()
         assert pool is not None
-        since, tried, local = self.pools.recent_cutoff(now), attempts.tried, exchange.forward is None
+        since, tried, local = (
+            self.pools.recent_cutoff(now),
+            attempts.tried,
+            exchange.forward is None,
+        )
         if local:
             tried = attempts.tried_with(pool)
             hosts = self.untried_hosts(exchange, tried)
@@ -660,7 +673,11 @@ class Router:
         elif self._moves_without_failover(exchange, reason, unsent=unsent):
             return False
         else:
-            if reason in NO_AVAILABLE_HOST and reason is not Reason.SATURATED and _is_model_call(exchange):
+            if (
+                reason in NO_AVAILABLE_HOST
+                and reason is not Reason.SATURATED
+                and _is_model_call(exchange)
+            ):
                 self.models.unreachable(exchange, exchange.pool)
             attempt = self._next_cluster(exchange, reason, peer_replied=True)
         if attempt is not None:
@@ -757,7 +774,9 @@ class Router:
         scheme = address.caller_scheme(request) if forward_token is None else forward_token.scheme
         routed = exchange.routed is not None or target.policy.rules is not None
         routed = routed or (forward_token is not None and forward_token.hosts is not None)
-        lines += self.callers.response_headers(target, request, responder, status, lines, scheme, routed=routed)
+        lines += self.callers.response_headers(
+            target, request, responder, status, lines, scheme, routed=routed
+        )
 
     # ---- moving to the route's next upstream ----
 
@@ -814,7 +833,9 @@ class Router:
             return None
         sent = exchange.sent is not _NONE and not (peer_replied and reason in NO_HOST)
         unserved = outcome in (Outcome.NOTHING, Outcome.REFUSED)
-        retryable = self.may_retry(exchange, Failure.NOT_SERVED if unserved else Failure.CLUSTER_FAILED)
+        retryable = self.may_retry(
+            exchange, Failure.NOT_SERVED if unserved else Failure.CLUSTER_FAILED
+        )
         attempt = plan.next(self._loop.time(), replayable=retryable, sent=sent)
         if attempt is not None and sent:
             self._counters.retries += 1
@@ -846,7 +867,9 @@ class Router:
         """Return whether a read could fail over to another cluster now."""
         plan = self._failover_plan(exchange)
         retryable = self.may_retry(exchange, Failure.CLUSTER_FAILED)
-        return plan is not None and plan.has_next(now, replayable=retryable, sent=exchange.sent is not _NONE)
+        return plan is not None and plan.has_next(
+            now, replayable=retryable, sent=exchange.sent is not _NONE
+        )
 
     def _should_fail_over(self, exchange: Exchange) -> bool:
         """Return whether a read has waited on unresponsive hosts long enough to fail over."""

@@ -70,7 +70,9 @@ class StickySessions:
         """Return the host with this token, even if it is drained, or None if it has left."""
         return self._hosts(vhost).by_token.get(token)
 
-    def _host_from_cookie(self, vhost: VirtualHost, sticky: Sticky, request: RequestHead) -> HostEntry | None:
+    def _host_from_cookie(
+        self, vhost: VirtualHost, sticky: Sticky, request: RequestHead
+    ) -> HostEntry | None:
         """Return the host in the gateway's cookie, or None if that host has left."""
         if sticky.name and not _has_session(request, sticky.name):
             return None
@@ -125,7 +127,10 @@ class StickySessions:
         sticky = vhost.policy.sticky
         if sticky is None or sticky.by is not StickyBy.COOKIE:
             return []
-        gateway_cookie = b"Set-Cookie: %b=%b" % (STICKY_COOKIE, host_token(vhost.app_id, *responder))
+        gateway_cookie = b"Set-Cookie: %b=%b" % (
+            STICKY_COOKIE,
+            host_token(vhost.app_id, *responder),
+        )
         if sticky.name:
             companions = _companion_cookies(lines, sticky.name, gateway_cookie)
             if companions or not _has_session(request, sticky.name):
@@ -137,7 +142,9 @@ class StickySessions:
             # Do not pin a caller to a failing host, or let a shared cache store the cookie.
             return []
         if routed:
-            gateway_cookie = self._merge_cookie(vhost, request, host_token(vhost.app_id, *responder))
+            gateway_cookie = self._merge_cookie(
+                vhost, request, host_token(vhost.app_id, *responder)
+            )
         return [_cookie(gateway_cookie, scheme)]
 
     def _merge_cookie(self, vhost: VirtualHost, request: RequestHead, token: bytes) -> bytes:
@@ -252,7 +259,9 @@ def cookies(request: RequestHead, name: bytes) -> Iterator[bytes]:
     """
     for header in _values(request.lines, b"cookie"):
         if name in header:
-            for match in islice(_cached_cookie_pattern(name).finditer(header), _MAX_COOKIES_PER_NAME):
+            for match in islice(
+                _cached_cookie_pattern(name).finditer(header), _MAX_COOKIES_PER_NAME
+            ):
                 yield (match[1] or b"").strip(b" \t")
 
 
@@ -273,7 +282,9 @@ def strip_gateway_cookies(request: RequestHead) -> RequestHead:
     return request.copy(request.method, request.target, request.authority, lines)
 
 
-def explain_affinity(vhost: VirtualHost, request: RequestHead, client: str, host: HostEntry | None) -> str:
+def explain_affinity(
+    vhost: VirtualHost, request: RequestHead, client: str, host: HostEntry | None
+) -> str:
     """Explain why a caller is assigned this host, or no particular host."""
     sticky = vhost.policy.sticky
     assert sticky is not None
@@ -290,11 +301,16 @@ def explain_affinity(vhost: VirtualHost, request: RequestHead, client: str, host
         return f"selected by the value of the {name} header"
     gateway_cookie = STICKY_COOKIE.decode()
     if host is not None:
-        return f"selected by the cookie {gateway_cookie}{' (the host is draining)' if host.drained else ''}"
+        return (
+            "selected by the cookie "
+            f"{gateway_cookie}{' (the host is draining)' if host.drained else ''}"
+        )
     if sticky.name and not _has_session(request, sticky.name):
         return f"the request lacks the app's {name} cookie"
     if any(True for _ in cookies(request, STICKY_COOKIE)):
-        return f"the host in the cookie {gateway_cookie} is unavailable; the response sets a new host"
+        return (
+            f"the host in the cookie {gateway_cookie} is unavailable; the response sets a new host"
+        )
     return f"the request has no cookie {gateway_cookie}; the response sets it"
 
 

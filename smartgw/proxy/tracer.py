@@ -78,7 +78,11 @@ class Tracer:
         failing = False
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             while True:
-                await asyncio.sleep(EXPORT_INTERVAL_SECONDS if failing or len(self._waiting) < EXPORT_BATCH_SIZE else 0)
+                await asyncio.sleep(
+                    EXPORT_INTERVAL_SECONDS
+                    if failing or len(self._waiting) < EXPORT_BATCH_SIZE
+                    else 0
+                )
                 if not self._waiting:
                     continue
                 try:

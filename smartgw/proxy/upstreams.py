@@ -43,7 +43,11 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
         routed.fallbacks = [HOSTS]
     else:
         route = match.route
-        if route.strip_path and routed.target is None and not _set_forwarded_prefix(exchange, routed):
+        if (
+            route.strip_path
+            and routed.target is None
+            and not _set_forwarded_prefix(exchange, routed)
+        ):
             return Reason.HEADERS_TOO_LARGE
         routed.target = target_of(exchange, routed)
         if len(route.to) == 1:
@@ -108,7 +112,9 @@ def next_upstream(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> Vir
     return failure or Reason.NO_UPSTREAM
 
 
-def _resolve_upstream(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:
+def _resolve_upstream(
+    routed: Routed, vhost: VirtualHost, snapshot: Snapshot
+) -> VirtualHost | Reason:
     if routed.deployed is not None:
         return snapshot.app(routed.deployed.app_id) or Reason.NO_UPSTREAM
     name, rules, match = routed.upstream, vhost.policy.rules, routed.found
@@ -138,7 +144,9 @@ def is_owned(exchange: Exchange) -> bool:
     return not external and exchange.deployed is None
 
 
-def build_upstream_request(exchange: Exchange, routed: Routed, bases: Sequence[bytes]) -> RequestHead:
+def build_upstream_request(
+    exchange: Exchange, routed: Routed, bases: Sequence[bytes]
+) -> RequestHead:
     """Return the request to send upstream (15.11). `bases` are the base domains."""
     request, match, target_vhost = exchange.request, routed.found, exchange.target
     assert target_vhost is not None

@@ -129,7 +129,9 @@ class AccessPolicy:
     """Whether calls are unmetered and unrestricted."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "checks_credentials", bool(self.keys or self.sessions or self.issuers))
+        object.__setattr__(
+            self, "checks_credentials", bool(self.keys or self.sessions or self.issuers)
+        )
         unbounded = self.budget is None and self.max_body is None
         object.__setattr__(self, "is_free", unbounded and self.protocol is AppProtocol.HTTP)
 

@@ -26,7 +26,9 @@ class ParentDomains:
     def has_other_tenants(self, domain: bytes, tenant: str) -> bool:
         """Return whether another tenant has a hostname below a domain; O(1)."""
         tenant_counts = self._by_tenant.get(tenant or DEFAULT_TENANT)
-        return self._total.get(domain, 0) > (0 if tenant_counts is None else tenant_counts.get(domain, 0))
+        return self._total.get(domain, 0) > (
+            0 if tenant_counts is None else tenant_counts.get(domain, 0)
+        )
 
     def _count(self, tenant: str, hostnames: Iterable[bytes], step: int) -> None:
         tenant_counts = self._by_tenant.setdefault(tenant, {})

@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from smartgw_hosts.http.syntax import split_header_list, normalize_header_name
+from smartgw_hosts.http.syntax import normalize_header_name, split_header_list
 
 AUTHORIZATION: Final = b"authorization"
 CREDENTIAL_HEADERS: Final = frozenset((AUTHORIZATION, b"x-api-key", b"api-key"))
@@ -54,7 +54,9 @@ class PresentedCredential:
         self.credential = credential
 
 
-def extract_credential(lines: Sequence[bytes], cookies: Collection[bytes] = ()) -> PresentedCredential:
+def extract_credential(
+    lines: Sequence[bytes], cookies: Collection[bytes] = ()
+) -> PresentedCredential:
     """Extract the credentials that the gateway handles from a request's headers.
 
     `cookies` contains the issuers' cookie names. Apps cannot distinguish `X_Api_Key` from
@@ -115,7 +117,9 @@ def _without_subprotocols(line: bytes, presented: PresentedCredential) -> bytes:
     """
     name, _, value = line.partition(b":")
     offered = split_header_list(value, _MAX_SUBPROTOCOLS)
-    credentials = [protocol for protocol in offered if protocol.startswith(SUBPROTOCOL) or has_key(protocol)]
+    credentials = [
+        protocol for protocol in offered if protocol.startswith(SUBPROTOCOL) or has_key(protocol)
+    ]
     if not credentials and len(offered) < _MAX_SUBPROTOCOLS:
         return line
     for protocol in credentials:
@@ -126,7 +130,9 @@ def _without_subprotocols(line: bytes, presented: PresentedCredential) -> bytes:
     return type(line)(b"%b: %b" % (name, b", ".join(others))) if others else b""
 
 
-def _without_cookies(line: bytes, names: Collection[bytes], presented: PresentedCredential) -> bytes:
+def _without_cookies(
+    line: bytes, names: Collection[bytes], presented: PresentedCredential
+) -> bytes:
     """Return the line without the issuers' cookies, empty if nothing is left."""
     name, _, value = line.partition(b":")
     pairs = split_header_list(value, _MAX_COOKIES, b";")

@@ -86,15 +86,27 @@ def candidates(
     Returns:
         An empty list if nothing can serve the call now.
     """
-    active = [deployment for deployment in deployments if deployment.weight and deployment.app_id in availability]
+    active = [
+        deployment
+        for deployment in deployments
+        if deployment.weight and deployment.app_id in availability
+    ]
     order: list[Candidate] = []
     unavailable: list[Candidate] = []
     for priority in sorted({deployment.priority for deployment in active}):
         tier = [deployment for deployment in active if deployment.priority == priority]
-        serving = [deployment for deployment in tier if availability[deployment.app_id] is AppAvailability.SERVING]
-        order += [Candidate(deployment, remote=False) for deployment in weighted_shuffle(serving, number)]
+        serving = [
+            deployment
+            for deployment in tier
+            if availability[deployment.app_id] is AppAvailability.SERVING
+        ]
+        order += [
+            Candidate(deployment, remote=False) for deployment in weighted_shuffle(serving, number)
+        ]
         if peers:
-            order += [Candidate(deployment, remote=True) for deployment in weighted_shuffle(tier, number)]
+            order += [
+                Candidate(deployment, remote=True) for deployment in weighted_shuffle(tier, number)
+            ]
         unavailable += [
             Candidate(deployment, remote=False)
             for deployment in tier
@@ -109,7 +121,9 @@ def pick_weighted(deployments: Sequence[Deployment], number: float) -> Deploymen
     return deployments[bisect_right(shares, number * shares[-1])]
 
 
-def weighted_shuffle(deployments: Sequence[Deployment], number: Callable[[], float]) -> list[Deployment]:
+def weighted_shuffle(
+    deployments: Sequence[Deployment], number: Callable[[], float]
+) -> list[Deployment]:
     """Return the deployments in weighted random order. All weights must be positive."""
     remaining, ordered = [*deployments], []
     while remaining:

@@ -13,7 +13,7 @@ from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.routing.cookie_domains import ParentDomains
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
-from smartgw.routing.rules.document import UrlUpstream, HostSubset, UpstreamUrl, glob_matches
+from smartgw.routing.rules.document import HostSubset, UpstreamUrl, UrlUpstream, glob_matches
 from smartgw.routing.rules.egress import Networks
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import is_dns_label
@@ -83,7 +83,9 @@ class VirtualHost:
     upstream: HostSubset | UrlUpstream | None = None
     prefix: bytes = field(init=False)
     external: bool = field(init=False)
-    _upstream_cache: "dict[HostSubset | UrlUpstream, VirtualHost] | None" = field(init=False, repr=False)
+    _upstream_cache: "dict[HostSubset | UrlUpstream, VirtualHost] | None" = field(
+        init=False, repr=False
+    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_upstream_cache", None)
@@ -110,7 +112,10 @@ class VirtualHost:
             if isinstance(upstream, UrlUpstream):
                 hosts = entries_of(upstream, self.tenant, self.policy.networks)
             else:
-                hosts, drained = _select_hosts(self.hosts, upstream), _select_hosts(self.drained, upstream)
+                hosts, drained = (
+                    _select_hosts(self.hosts, upstream),
+                    _select_hosts(self.drained, upstream),
+                )
             found = VirtualHost(
                 self.app_id,
                 hosts,
@@ -135,7 +140,11 @@ def shares_of(hosts: Iterable[HostEntry]) -> tuple[int, ...]:
 
 def _select_hosts(hosts: Iterable[HostEntry], subset: HostSubset) -> tuple[HostEntry, ...]:
     found = [host for host in hosts if _in_subset(host, subset)]
-    others = [host for host in found if not any([_in_subset(host, excluded) for excluded in subset.without])]
+    others = [
+        host
+        for host in found
+        if not any([_in_subset(host, excluded) for excluded in subset.without])
+    ]
     return tuple(others or found)
 
 

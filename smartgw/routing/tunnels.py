@@ -5,7 +5,7 @@ from typing import Final
 
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.tunnel.opening import HandshakeReason, TunnelHandshake
+from smartgw_hosts.tunnel.handshake import HandshakeReason, TunnelHandshake
 
 TUNNEL: Final = "tunnel"
 """The placeholder address of hosts that connect through a tunnel and cannot be dialed."""

@@ -95,7 +95,9 @@ def _may_resolve_to_reserved(path: bytes) -> bool:
     text = _folded(path)
     if _FOLDER not in text or "smartgw" not in text:
         return False
-    return len(variants[0]) > _MAX_BYTES or any(_may_be_reserved(_folded(variant)) for variant in variants)
+    return len(variants[0]) > _MAX_BYTES or any(
+        _may_be_reserved(_folded(variant)) for variant in variants
+    )
 
 
 def _decoded(path: bytes) -> bytes:

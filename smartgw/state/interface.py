@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
-from smartgw.state.desired import ConfigState, StateChange, Stored
+from smartgw.state.config_state import ConfigState, StateChange, Stored
 from smartgw.state.kinds import Record, kind_at
 
 MAX_CHANGE: Final = 1_000
@@ -73,7 +73,9 @@ def note_unchanged(state: ConfigState, keys: Iterable[str]) -> None:
     """Note on the current call that records need no write. A gateway may still reject them."""
     if (call := authorship()) is not None:
         entries = filter(None, map(state.stored, keys))
-        call.unchanged_generations |= {stored.revision + state.generation_offset for stored in entries}
+        call.unchanged_generations |= {
+            stored.revision + state.generation_offset for stored in entries
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,9 @@ class ChangeRefused(Exception):
 
     status = 409
 
-    def __init__(self, reason: str, message: str, extra_fields: Mapping[str, object] | None = None) -> None:
+    def __init__(
+        self, reason: str, message: str, extra_fields: Mapping[str, object] | None = None
+    ) -> None:
         super().__init__(message)
         self.reason = reason
         self.extra_fields = extra_fields or {}

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from smartgw.state.buckets import BucketKind
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.interface import Authorship, PastWrite
 
 HISTORY: Final = BucketKind.STATE.history
@@ -36,7 +36,9 @@ WRONG_SEQUENCE: Final = frozenset((10_070, 10_071, 10_164))
 _DISABLED: Final = frozenset((10_039, 10_076, 10_023))
 _LAST_SEQUENCE = re.compile(r"wrong last sequence: ([0-9]+)")
 _STATUS = re.compile(rb"NATS/1\.0 ([0-9]{3})(?: ([^\r\n]{0,100}))?")
-_DELETE_MARKER = re.compile(rb"\r\n(?:KV-Operation: *(?:DEL|PURGE)|Nats-Marker-Reason:)", re.IGNORECASE)
+_DELETE_MARKER = re.compile(
+    rb"\r\n(?:KV-Operation: *(?:DEL|PURGE)|Nats-Marker-Reason:)", re.IGNORECASE
+)
 LAST_CONSUMER_SEQUENCE = re.compile(rb"\r\nNats-Last-Consumer: *([0-9]{1,18})\r\n", re.IGNORECASE)
 """Matches the number of delivered messages in a heartbeat."""
 PENDING_MESSAGES = re.compile(rb"\r\nNats-Pending-Messages: *([0-9]{1,10})\r\n", re.IGNORECASE)
@@ -258,7 +260,9 @@ def consumer_delete_subject(bucket: str, name: str) -> str:
 
 
 def pull(bucket: str, name: str, count: int, expires: float, heartbeat: float) -> tuple[str, bytes]:
-    """Return the request for the next `count` messages, with a heartbeat every `heartbeat` seconds."""
+    """Return the request for the next `count` messages, with a heartbeat every
+    `heartbeat` seconds.
+    """
     request = {
         "batch": count,
         "expires": int(expires * _NS_PER_SECOND),
@@ -354,7 +358,9 @@ def _parse_author(headers: bytes) -> Authorship | None:
 
 
 def put_headers(
-    *header_groups: Mapping[str, str], key_revision: int | None = None, bucket_revision: int | None = None
+    *header_groups: Mapping[str, str],
+    key_revision: int | None = None,
+    bucket_revision: int | None = None,
 ) -> bytes:
     """Encode the headers of a write, optionally conditional on the key's or bucket's revision."""
     merged = {name: value for group in header_groups for name, value in group.items()}

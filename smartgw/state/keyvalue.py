@@ -16,10 +16,10 @@ from typing import Any
 
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
-from smartgw_hosts.bus.queue import Delivery
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.queue import Delivery
 
 MAX_PENDING_REQUESTS = 10_000
 """The maximum number of requests in flight."""
@@ -121,7 +121,9 @@ class KeyValue:
 
     async def info(self) -> Bucket:
         """Return the properties of the bucket, which must exist."""
-        return jetstream.parse_bucket_info(await self.call(jetstream.bucket_info_subject(self.name)))
+        return jetstream.parse_bucket_info(
+            await self.call(jetstream.bucket_info_subject(self.name))
+        )
 
     async def find(self) -> Bucket | None:
         """Return the properties of the bucket, or None if it does not exist."""

@@ -14,7 +14,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw_hosts.protocol.strict_json import parse_object
 
 if TYPE_CHECKING:
-    from smartgw.state.desired import ConfigState, Draft, Entry, StateChange
+    from smartgw.state.config_state import ConfigState, Draft, Entry, StateChange
 
 VERSION: Final = 2
 """The highest format version that this gateway reads."""
@@ -61,7 +61,9 @@ class Staging:
     with_narrower_facts: Callable[[Any, Any], Record | None] = lambda old, _: old
     with_later_facts: Callable[[Any, Any, Any], Record | None] = lambda old, _before, _after: old
     missing_file: "Callable[[ConfigState, str, HasFile], str | None] | None" = None
-    locked: "Callable[[ConfigState, Callable[[str], bool]], Iterable[tuple[str, str]]]" = lambda *_: ()
+    locked: "Callable[[ConfigState, Callable[[str], bool]], Iterable[tuple[str, str]]]" = (
+        lambda *_: ()
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,8 +88,8 @@ class Kind(Generic[R]):
         path: Returns the name of the record under a key in change documents. None stands for the
             key with slashes.
         references: Returns the keys of the records that a record needs.
-        listed: Returns whether `ConfigState.listed` includes a record. List the few records that writes
-            look for, so that no write has to scan the whole state.
+        listed: Returns whether `ConfigState.listed` includes a record. List the few records that
+            writes look for, so that no write has to scan the whole state.
         index: Gets a draft, a key, and its old and new entry. Updates the feature's indexes, and
             marks what else the change affects. Both entries are the same one if the record only
             gained or lost a contested name.

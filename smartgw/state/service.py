@@ -9,14 +9,14 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.metrics import Family, counter, gauge
 from smartgw.base.telemetry.problem import Finding, Severity
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
 from smartgw.state.disk.cache import SavedState, StateFileWriter
 from smartgw.state.disk.folder import BundleWriter
 from smartgw.state.problems import DISK_FULL, STATE_DOWN
 from smartgw.state.store import JetStreamStore
 from smartgw.state.view import OnChange
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 
 _log = logging.getLogger(__name__)
 
@@ -81,7 +81,9 @@ class SyncedState(ABC):
     @property
     def known(self) -> bool:
         """Whether a state is available for serving, either from the source or from disk."""
-        return self.loaded or (self._disk_cache is not None and self._disk_cache.restored is not None)
+        return self.loaded or (
+            self._disk_cache is not None and self._disk_cache.restored is not None
+        )
 
     def findings(self) -> Iterator[Finding]:
         """Yield the current findings for the source and the disk cache."""

@@ -19,13 +19,13 @@ from weakref import WeakValueDictionary
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.telemetry.problem import Finding
 from smartgw.state import jetstream
-from smartgw.state.desired import (
+from smartgw.state.config_state import (
     ConfigState,
     Skipped,
     StateChange,
     Stored,
-    is_newer,
     digest_part_of,
+    is_newer,
     record_of,
 )
 from smartgw.state.interface import (
@@ -43,8 +43,8 @@ from smartgw.state.interface import (
     without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import ResponseLost, NatsRequester, KeyValue
-from smartgw.state.kinds import Record, all_kinds, claims_of, encode, key_of, kind_at, describe_key
+from smartgw.state.keyvalue import KeyValue, NatsRequester, ResponseLost
+from smartgw.state.kinds import Record, all_kinds, claims_of, describe_key, encode, key_of, kind_at
 from smartgw.state.problems import (
     HOSTNAME_CONFLICT,
     STATE_DOWN,
@@ -54,7 +54,7 @@ from smartgw.state.problems import (
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import PAUSE_KEY, OnChange, StateCache
 from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.tasks import wait_at_most
 
 RESPONSE_TIMEOUT: Final = 2.0
@@ -214,12 +214,16 @@ class JetStreamStore:
             yield bucket_lost(self._name, self.fault, effect)
         elif reason := self.fault or self._write_error:
             age_note = f" from {age:.0f} s ago" if age else ""
-            effect = f"Apps are served from the last known state{age_note}, and changes are rejected."
+            effect = (
+                f"Apps are served from the last known state{age_note}, and changes are rejected."
+            )
             step = "Check that most NATS servers are up. On a gateway's machine: smartgw buckets"
             details: dict[str, object] = {"why": reason, "effect": effect, "next": step}
             yield Finding(STATE_DOWN, details)
         if state.skipped:
-            names = ", ".join(map(describe_key, heapq.nsmallest(MAX_NAMED_RECORDS, state.unreadable)))
+            names = ", ".join(
+                map(describe_key, heapq.nsmallest(MAX_NAMED_RECORDS, state.unreadable))
+            )
             ellipsis = ", ..." if state.skipped > MAX_NAMED_RECORDS else ""
             details = {"count": state.skipped, "records": names + ellipsis}
             yield Finding(STATE_UNREADABLE, details)
@@ -246,7 +250,9 @@ class JetStreamStore:
             raise StateUnavailable(str(error) or f"timed out after {CHANGE_TIMEOUT:g} s") from None
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
-        return await self._run_change(key_of(record), lambda progress: self._write(record, expect, progress))
+        return await self._run_change(
+            key_of(record), lambda progress: self._write(record, expect, progress)
+        )
 
     async def delete(self, key: str, expect: int | None = None) -> Stored | None:
         return await self._run_change(key, lambda progress: self._delete(key, expect, progress))
@@ -276,13 +282,22 @@ class JetStreamStore:
                     # The NATS servers may have restarted too, and need a few seconds to elect
                     # leaders.
                     await self._loaded_event.wait()
-                async with self._tenants.admit(None if call is None else call.rights.tenants), key_lock:
+                async with (
+                    self._tenants.admit(None if call is None else call.rights.tenants),
+                    key_lock,
+                ):
                     await self._wait_for_pause()
                     stored = await change(progress)
         except (Conflict, NameTaken):
             self._counters["conflicts"] += 1
             raise
-        except (StateUnavailable, TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError) as error:
+        except (
+            StateUnavailable,
+            TimeoutError,
+            WatchInterrupted,
+            NatsUnavailable,
+            JetStreamError,
+        ) as error:
             self._counters["write_failures"] += 1
             reason = str(error) or f"timed out after {CHANGE_TIMEOUT:g} s"
             # The follower reports a lost bucket, and stops doing so once it is restored.
@@ -299,7 +314,9 @@ class JetStreamStore:
             while True:
                 try:
                     existing = self._existing_entry(key, expect)
-                    exclusive = self._claims_new_names(record, existing) or _is_guarded_tenant_write(key, record)
+                    exclusive = self._claims_new_names(
+                        record, existing
+                    ) or _is_guarded_tenant_write(key, record)
                     self._check(self._view.current() or self.state, {key: record})
                 except (Conflict, NameTaken, ChangeRefused):
                     if synced:
@@ -319,7 +336,9 @@ class JetStreamStore:
                 ):
                     prepared = True
                     await self._commit(
-                        lambda now: self._prerequisites(now, {key: record}), _WriteProgress(), dry_run=False
+                        lambda now: self._prerequisites(now, {key: record}),
+                        _WriteProgress(),
+                        dry_run=False,
                     )
                     continue
                 if await self._write_implied({key: record}):
@@ -353,7 +372,9 @@ class JetStreamStore:
             if holds_claim_lock:
                 self._claim_lock.release()
 
-    async def _delete(self, key: str, expect: int | None, progress: _WriteProgress) -> Stored | None:
+    async def _delete(
+        self, key: str, expect: int | None, progress: _WriteProgress
+    ) -> Stored | None:
         await self._sync()
         while True:
             existing = self._existing_entry(key, expect)
@@ -368,13 +389,17 @@ class JetStreamStore:
                 seen = self._follower.seen
                 headers = jetstream.put_headers(jetstream.DELETION, history, bucket_revision=seen)
             elif kind_at(key).history == "kept":
-                headers = jetstream.put_headers(jetstream.DELETION, history, key_revision=existing.revision)
+                headers = jetstream.put_headers(
+                    jetstream.DELETION, history, key_revision=existing.revision
+                )
             else:
                 headers = jetstream.delete_headers(bucket, history, key_revision=existing.revision)
             try:
                 self._record_generation(
                     key,
-                    await self._send(key, value=b"", headers=headers, change={key: None}, progress=progress),
+                    await self._send(
+                        key, value=b"", headers=headers, change={key: None}, progress=progress
+                    ),
                 )
             except JetStreamError as rejection:
                 await self._catch_up(rejection)
@@ -402,7 +427,9 @@ class JetStreamStore:
             if len(change) > 1:
                 await self._allow_batches()
             try:
-                revision = await self._send_batch(state, change, seen if exclusive else None, progress)
+                revision = await self._send_batch(
+                    state, change, seen if exclusive else None, progress
+                )
             except JetStreamError as rejection:
                 await self._catch_up(rejection)
                 conflicts += 1
@@ -426,15 +453,17 @@ class JetStreamStore:
         return True
 
     def _prerequisites(self, state: ConfigState, change: StateChange) -> StateChange:
-        return dict(
-            chain.from_iterable(plan(state, change).items() for plan in self.prerequisites)
-        )
+        return dict(chain.from_iterable(plan(state, change).items() for plan in self.prerequisites))
 
     async def _request_pause(self) -> int:
         """Ask all other writers to pause, and return the revision of that request."""
         headers = jetstream.put_headers(jetstream.DELETION)
         return await self._send(
-            key=PAUSE_KEY, value=b"", headers=headers, change={PAUSE_KEY: None}, progress=_WriteProgress()
+            key=PAUSE_KEY,
+            value=b"",
+            headers=headers,
+            change={PAUSE_KEY: None},
+            progress=_WriteProgress(),
         )
 
     async def _wait_for_pause(self, own_pause: int = 0) -> None:
@@ -460,7 +489,11 @@ class JetStreamStore:
         claimed: dict[str, str] = {}
         for key, record in change.items():
             existing = self._existing_entry(key, None)
-            exclusive |= record is None or self._claims_new_names(record, existing, change) or existing is None
+            exclusive |= (
+                record is None
+                or self._claims_new_names(record, existing, change)
+                or existing is None
+            )
             for name in claims_of(record):
                 if claimed.setdefault(name, key) != key:
                     raise NameTaken.claimed_by(name, claimed[name])
@@ -536,7 +569,9 @@ class JetStreamStore:
                 revision = await self._kv.put(key, value, headers, prefix=bucket.write_prefix)
         except ResponseLost as error:
             # The write may have been stored, in which case the watcher will receive it.
-            confirmed = await self._wait_for_write(key, change, 0 if before is None else before.revision)
+            confirmed = await self._wait_for_write(
+                key, change, 0 if before is None else before.revision
+            )
             if confirmed is None:
                 raise StateUnavailable(str(error), sent=True) from None
             return confirmed

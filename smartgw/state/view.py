@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.os import memory
-from smartgw.state.desired import (
+from smartgw.state.config_state import (
     ConfigState,
     Draft,
     FullSync,

@@ -16,12 +16,12 @@ from typing import Any, Final, Protocol
 from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
-from smartgw.state.desired import FullSync, KeyValueEntry
+from smartgw.state.config_state import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import ResponseLost, NatsRequester, KeyValue, NoResponders
+from smartgw.state.keyvalue import KeyValue, NatsRequester, NoResponders, ResponseLost
 from smartgw.state.problems import BUCKET_LOST
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
-from smartgw_hosts.bus.queue import Delivery
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -109,7 +109,11 @@ class BucketConsumer:
             return
         batch_size = self.window - self._requested
         subject, request = jetstream.pull(
-            self._bucket, self.name, count=batch_size, expires=PULL_SECONDS, heartbeat=HEARTBEAT_INTERVAL
+            self._bucket,
+            self.name,
+            count=batch_size,
+            expires=PULL_SECONDS,
+            heartbeat=HEARTBEAT_INTERVAL,
         )
         if self._nats.publish(subject, request, reply=f"{self._inbox}.{self.name}"):
             self._requested += batch_size
@@ -119,7 +123,9 @@ class BucketConsumer:
         self.last_message_at = time.monotonic()
         code, text = jetstream.status(headers) or (0, "")
         if code == jetstream.STATUS_HEARTBEAT:
-            if (last := jetstream.header_number(jetstream.LAST_CONSUMER_SEQUENCE, headers)) > self.count:
+            if (
+                last := jetstream.header_number(jetstream.LAST_CONSUMER_SEQUENCE, headers)
+            ) > self.count:
                 raise MessageGap(f"{last - self.count} messages did not arrive")
             self.pending = 0
         elif code == jetstream.STATUS_PULL_EXPIRED:
@@ -287,7 +293,9 @@ class BucketFollower:
             except Exception as error:  # a bug must not stop state updates for good
                 self._on_session_error(WatchInterrupted("internal error"))
                 self._log(logging.ERROR, "internal", "state: unexpected error", error=error)
-            delay = min_delay if time.monotonic() - started > max_delay else min(max_delay, 2 * delay)
+            delay = (
+                min_delay if time.monotonic() - started > max_delay else min(max_delay, 2 * delay)
+            )
             await asyncio.sleep(delay * (0.5 + random.random() / 2))
 
     async def _session(self) -> None:
@@ -349,7 +357,9 @@ class BucketFollower:
             # Another gateway or an operator may have created it first.
             bucket = bucket or await self.kv.info()
         replaced = bucket.identity != self._sink.position[0]
-        if self._sink.record_count and (bucket.revision == 0 or (replaced and await self._is_empty())):
+        if self._sink.record_count and (
+            bucket.revision == 0 or (replaced and await self._is_empty())
+        ):
             raise BucketLost(f"the bucket {self._name} is new and empty; {_RESTORE_HINT}")
         return bucket
 
@@ -436,7 +446,9 @@ class BucketFollower:
             while not task.done():
                 checked_at = time.monotonic()
                 await asyncio.wait(
-                    (task, self._interrupted), timeout=HEARTBEAT_INTERVAL / 2, return_when=asyncio.FIRST_COMPLETED
+                    (task, self._interrupted),
+                    timeout=HEARTBEAT_INTERVAL / 2,
+                    return_when=asyncio.FIRST_COMPLETED,
                 )
                 if self._interrupted.done():
                     self._interrupted.result()
@@ -451,7 +463,9 @@ class BucketFollower:
             task.cancel()
 
     def _on_session_error(self, error: Exception) -> None:
-        absent = isinstance(error, NoResponders) or (isinstance(error, JetStreamError) and error.disabled)
+        absent = isinstance(error, NoResponders) or (
+            isinstance(error, JetStreamError) and error.disabled
+        )
         if absent:
             fault = "JetStream is not enabled in NATS (nats-server -js)"
         elif isinstance(error, ResponseLost):

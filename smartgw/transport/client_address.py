@@ -29,7 +29,7 @@ from smartgw.transport.headers import (
     PEER_HELLO,
     REAL_IP,
 )
-from smartgw_certs.choice import Certificate
+from smartgw_certs.selection import Certificate
 from smartgw_hosts.http.heads import HTTP_11, RequestHead, is_token
 
 MAX_HOPS: Final = 32
@@ -208,7 +208,9 @@ class ForwardVerifier:
         counters: Counters,
         on_peer_verified: Callable[[str], None],
     ) -> None:
-        """`on_peer_verified` is called with the address of a connection after its first valid token."""
+        """`on_peer_verified` is called with the address of a connection after its first valid
+        token.
+        """
         self.on_peer_verified = on_peer_verified
         self.keyring: Keyring | None = None
         """The keys shared with the clusters in the current directory, or None without a directory.
@@ -217,7 +219,9 @@ class ForwardVerifier:
         self._counters = counters
         self._offset = time.time() - loop.time()
 
-    def open(self, request: RequestHead, hello: bytes, idle_timeout: float) -> tuple[PeerConnectionState, bytes] | None:
+    def open(
+        self, request: RequestHead, hello: bytes, idle_timeout: float
+    ) -> tuple[PeerConnectionState, bytes] | None:
         """Accept a peer connection.
 
         A sender that cannot prove a cluster's key gets the same response as for any reserved path.
@@ -237,7 +241,11 @@ class ForwardVerifier:
             return None
         nonce = os.urandom(NONCE_BYTES)
         answer = peer_hello.accept(
-            value=hello, ring=keyring, link_nonce=nonce, now_ms=self._now_ms(), idle_timeout=idle_timeout
+            value=hello,
+            ring=keyring,
+            link_nonce=nonce,
+            now_ms=self._now_ms(),
+            idle_timeout=idle_timeout,
         )
         if isinstance(answer, TokenFault):
             self._counters.peer_connections_rejected[answer] += 1
@@ -245,7 +253,9 @@ class ForwardVerifier:
         self._counters.peer_connections_accepted += 1
         return PeerConnectionState(answer[0], nonce), answer[1]
 
-    def verify_token(self, peer_connection: PeerConnectionState | None, request: RequestHead, token: bytes) -> ForwardToken | None:
+    def verify_token(
+        self, peer_connection: PeerConnectionState | None, request: RequestHead, token: bytes
+    ) -> ForwardToken | None:
         """Return the valid forward token of a request, or None, and count the result.
 
         `peer_connection` is the request's connection, and `token` the value of `x-smartgw-forward`.
@@ -309,9 +319,9 @@ class ClientAddress:
         "covered",
         "edge",
         "hsts",
-        "private",
-        "peer_connection",
         "peer",
+        "peer_connection",
+        "private",
         "scheme",
         "server_name",
         "trusted",
@@ -383,10 +393,14 @@ class ClientAddress:
         """Return the client's address, and the header lines that report it to the host."""
         client, scheme, host = self.peer, self.scheme, request.authority
         if self.trusted:
-            client, scheme, host = self._forwarded.reported_client(client, scheme, host, request.captured)
+            client, scheme, host = self._forwarded.reported_client(
+                client, scheme, host, request.captured
+            )
         return client, self._forwarding_lines(client, scheme, host, request.version)
 
-    def _forwarding_lines(self, client: str, scheme: bytes, authority: bytes, version: int) -> list[bytes]:
+    def _forwarding_lines(
+        self, client: str, scheme: bytes, authority: bytes, version: int
+    ) -> list[bytes]:
         """Return the forwarding header lines, reusing those of the last request if possible."""
         same = client == self._client and scheme == self._scheme and version == self._version
         if not same or authority != self._authority:
@@ -400,7 +414,9 @@ class ClientAddress:
     def caller_scheme(self, request: RequestHead) -> bytes:
         """Return b"http" or b"https": how the client connected, possibly to a trusted proxy."""
         if self.trusted:
-            reported = self._forwarded.reported_client(self.peer, self.scheme, b"", request.captured)
+            reported = self._forwarded.reported_client(
+                self.peer, self.scheme, b"", request.captured
+            )
             return reported[1]
         return self.scheme
 

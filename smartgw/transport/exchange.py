@@ -418,7 +418,9 @@ class ExchangeHandler(ABC):
 
     # ---- internal errors ----
 
-    def run(self, exchange: "Exchange", callback: Callable[..., object], *arguments: object) -> None:
+    def run(
+        self, exchange: "Exchange", callback: Callable[..., object], *arguments: object
+    ) -> None:
         """Call `work(exchange, *arguments)`. An exception ends this exchange only."""
         try:
             callback(exchange, *arguments)
@@ -576,9 +578,7 @@ class Exchange:
 
     __slots__ = (
         "admitted",
-        "target",
         "attempts",
-        "response_started",
         "call",
         "charged",
         "client",
@@ -586,44 +586,46 @@ class Exchange:
         "credential",
         "detail",
         "downstream",
-        "forward",
-        "forwarding",
-        "idle_timeout",
-        "hostname",
-        "limits",
-        "pool",
-        "forward_token",
-        "next_filter",
         "ended",
-        "timeout",
+        "exceeded_limit",
+        "forward",
+        "forward_token",
+        "forwarding",
+        "hostname",
+        "idle_timeout",
+        "limits",
+        "next_filter",
         "pending",
         "pending_size",
+        "pool",
         "preflight",
-        "exceeded_limit",
         "reason",
         "received",
         "refusal",
         "relay",
+        "replayable",
         "request",
         "request_done",
         "request_id",
+        "response_deadline",
+        "response_started",
+        "retry_after",
         "routed",
         "sent",
         "sent_bytes",
-        "variant",
         "started",
         "status",
         "subprotocol",
+        "target",
         "tenant",
+        "timeout",
         "trace",
         "trailers",
-        "response_deadline",
         "upgrade",
         "upstream",
+        "variant",
         "vhost",
         "view",
-        "retry_after",
-        "replayable",
     )
 
     def __init__(
@@ -734,7 +736,11 @@ class Exchange:
         (contract 14.3).
         """
         forward_token = self.forward_token
-        return self.downstream.client_address.private if forward_token is None else forward_token.inside
+        return (
+            self.downstream.client_address.private
+            if forward_token is None
+            else forward_token.inside
+        )
 
     def identity_lines(self, request: RequestHead) -> list[bytes]:
         """Return the header lines that identify the client to a host, and the app if Host does not.

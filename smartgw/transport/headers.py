@@ -14,11 +14,11 @@ from smartgw.base.header_names import HOP_BY_HOP, RATE_LIMIT_PREFIXES, RESERVED_
 from smartgw.routing.credentials import CREDENTIAL_HEADERS, SUBPROTOCOLS
 from smartgw_hosts.http.heads import (
     ANY_SPELLING,
+    CAPTURED,
+    CAPTURED_AND_FORWARDED,
     CHUNKED,
     DROP,
-    CAPTURED_AND_FORWARDED,
     MARK,
-    CAPTURED,
     PASS,
     Bounds,
     HeaderClassifier,
@@ -28,7 +28,7 @@ from smartgw_hosts.http.heads import (
     parse_parts,
     parse_response,
 )
-from smartgw_hosts.http.syntax import split_header_list, normalize_header_name, allowed_bytes_table
+from smartgw_hosts.http.syntax import allowed_bytes_table, normalize_header_name, split_header_list
 
 # Request headers that the gateway reads and replaces.
 REQUEST_ID: Final = CAPTURED
@@ -113,7 +113,9 @@ _NEVER_TRAILERS = frozenset(
 )
 
 _WEBSOCKET_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
-_REQUEST_ID: Final = allowed_bytes_table(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._:-")
+_REQUEST_ID: Final = allowed_bytes_table(
+    b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._:-"
+)
 _COOKIE_DOMAIN = re.compile(rb"[0-9a-z_.-]+\Z")
 _DOMAIN_ATTRIBUTE = re.compile(rb"[ \t]*domain[ \t]*(?:=|\Z)", re.IGNORECASE)
 # These limits bound parsing time, and legitimate messages never reach them: proxies in Via, codings
@@ -143,7 +145,9 @@ def request_names(removed: Iterable[str], *, traced: bool = False) -> HeaderClas
     return HeaderClassifier(classify)
 
 
-def trusted_request_names(reserved: Iterable[str] = (), *, traced: bool = False) -> HeaderClassifier:
+def trusted_request_names(
+    reserved: Iterable[str] = (), *, traced: bool = False
+) -> HeaderClassifier:
     """Return the classifier for request headers from trusted proxies and peer gateways.
 
     The headers in `proxy.removed_headers` pass, because the sender has already filtered them.

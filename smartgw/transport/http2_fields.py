@@ -21,7 +21,7 @@ from smartgw_hosts.http.heads import (
     parse_request,
     parse_response,
 )
-from smartgw_hosts.tunnel.fields import METHOD_HEADER, SWITCHED_HEADER
+from smartgw_hosts.tunnel.headers import METHOD_HEADER, SWITCHED_HEADER
 
 Fields = tuple[tuple[bytes, bytes], ...]
 
@@ -63,7 +63,9 @@ _BODYLESS_STATUSES: Final = frozenset((b"204", b"304"))
 _STATUS: Final[dict[int, Any]] = {code: (b":status", b"%d" % code) for code in range(100, 600)}
 
 
-def read_request(fields: Fields, done: bool, names: HeaderClassifier, bounds: Bounds) -> RequestHead:
+def read_request(
+    fields: Fields, done: bool, names: HeaderClassifier, bounds: Bounds
+) -> RequestHead:
     """Return the head of a request. A WebSocket request (RFC 8441) becomes an HTTP/1.1 upgrade.
 
     Args:

@@ -42,13 +42,13 @@ class ReceivedFrames:
     """
 
     __slots__ = (
-        "_partial_header",
         "_flags",
-        "_last_evicted",
         "_kind",
         "_last",
+        "_last_evicted",
         "_left",
         "_open",
+        "_partial_header",
         "error",
         "incomplete",
         "requests",

@@ -25,11 +25,11 @@ class LimitPolicy:
     """
 
     __slots__ = (
-        "policy_item",
+        "item_prefix",
         "limit",
         "limit_line",
         "name",
-        "item_prefix",
+        "policy_item",
         "refills",
         "remaining",
         "reset",

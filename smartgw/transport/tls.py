@@ -46,11 +46,11 @@ class TlsLayer(asyncio.Protocol):
         "_incoming",
         "_loop",
         "_outgoing",
-        "_small_reads_left",
         "_paused",
-        "_write_closed",
+        "_small_reads_left",
         "_tls",
         "_unread",
+        "_write_closed",
         "transport",
     )
 
@@ -140,7 +140,10 @@ class TlsLayer(asyncio.Protocol):
                 records = self._records()
                 parts += records
                 # Count only if `batch_size` found many, because counting is as slow as decrypting.
-                if size == _SMALL_BATCH_BYTES and batch.count(_SHORT_RECORD) > len(records) + _MAX_EMPTY_RECORDS:
+                if (
+                    size == _SMALL_BATCH_BYTES
+                    and batch.count(_SHORT_RECORD) > len(records) + _MAX_EMPTY_RECORDS
+                ):
                     self.transport.abort()
                     return
         if self._outgoing.pending:
@@ -162,7 +165,9 @@ class TlsLayer(asyncio.Protocol):
         parts: list[bytes] = []
         try:
             while not self._ended and incoming.pending:
-                part = tls.read(_MAX_RECORD_BYTES)  # reads a whole record, so nothing remains buffered
+                part = tls.read(
+                    _MAX_RECORD_BYTES
+                )  # reads a whole record, so nothing remains buffered
                 if part:
                     parts.append(part)
                 else:

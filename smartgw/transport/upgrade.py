@@ -91,7 +91,7 @@ class WebSocketUpstreamEnd(RelayEnd):
     and reading pauses meanwhile.
     """
 
-    __slots__ = ("_frames", "_paused", "_unparsed", "_closing")
+    __slots__ = ("_closing", "_frames", "_paused", "_unparsed")
 
     def __init__(self, relay: "Relay", on_lost: Callable[[], None]) -> None:
         super().__init__(relay, on_lost)
@@ -184,7 +184,9 @@ class Relay(UpgradedConnection):
         self._on_closed: Callable[[Relay], None] | None = on_closed
         self.on_released: Callable[[], None] | None = None
         self.down = RelayEnd(self, on_lost[0])
-        self.up = WebSocketUpstreamEnd(self, on_lost[1]) if websocket else RelayEnd(self, on_lost[1])
+        self.up = (
+            WebSocketUpstreamEnd(self, on_lost[1]) if websocket else RelayEnd(self, on_lost[1])
+        )
         self.down.other = self.up
         self.up.other = self.down
         self.deadline = loop.time() + idle

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
-from smartgw.cli.client import ApiEndpoint, send_api_request, response_body
+from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
 from tests.bench.cases import CALLED, CHAT_CALL
 from tests.bench.measure import Turn
 from tests.bench.ours import RULES, with_settings
@@ -47,10 +47,16 @@ def turn(name: str, alone: Running, shared: Running) -> Turn:
     called = CALLED[name]
     running, kind = shared if called.shared else alone, name.removeprefix("callers-")
     gateway = ApiEndpoint(f"127.0.0.1:{running.site.internal_port}")
-    response_body(send_api_request(gateway, "PUT", f"/api/v3/apps/{name}", _RECORDS.get(kind, {})), (200, 201))
+    response_body(
+        send_api_request(gateway, "PUT", f"/api/v3/apps/{name}", _RECORDS.get(kind, {})), (200, 201)
+    )
     if kind == "routes":
-        response_body(send_api_request(gateway, "PUT", f"/api/v3/apps/{name}/rules", RULES[kind]), (200, 201))
-    made = response_body(send_api_request(gateway, "POST", "/api/v3/keys", {"apps": [name]}), (201,))
+        response_body(
+            send_api_request(gateway, "PUT", f"/api/v3/apps/{name}/rules", RULES[kind]), (200, 201)
+        )
+    made = response_body(
+        send_api_request(gateway, "POST", "/api/v3/keys", {"apps": [name]}), (201,)
+    )
     case, script = called.case, None
     if kind in _RECORDS:
         token = issuing.token("caller", roles="invoker", exp=time.time() + 86_400)

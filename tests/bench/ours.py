@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from smartgw.base.os.scratch import write_private
-from smartgw.cli.client import ApiEndpoint, send_api_request, response_body
+from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import owner
 from tests.bench.cases import APP, BASE_DOMAIN, RULED, Case
@@ -83,7 +83,9 @@ def put_rules(site: Site) -> None:
 
 def _has_rules(gateway: ApiEndpoint, case: Case) -> bool:
     question = f"/api/v3/explain?host={case.hostname}&path={case.path}"
-    steps = [told["step"] for told in response_body(send_api_request(gateway, "GET", question))["steps"]]
+    steps = [
+        told["step"] for told in response_body(send_api_request(gateway, "GET", question))["steps"]
+    ]
     return "route" in steps or "plugins" in steps
 
 

@@ -23,8 +23,8 @@ import uvloop
 
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.client import NatsClient
 from smartgw_hosts.http.chunked import chunk, last_chunk
+from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.challenge import PATH, ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode

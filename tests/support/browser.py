@@ -185,7 +185,10 @@ class Firefox(Browser):
     @contextlib.asynccontextmanager
     async def page(self, url: str) -> AsyncIterator[Page]:
         profile_flags = f"ws://127.0.0.1:{self.port}/session"
-        async with ClientSession() as session, session.ws_connect(profile_flags, max_msg_size=0) as websocket:
+        async with (
+            ClientSession() as session,
+            session.ws_connect(profile_flags, max_msg_size=0) as websocket,
+        ):
             page = FirefoxPage(websocket)
             capabilities = {"alwaysMatch": {"acceptInsecureCerts": True}}
             await page.command("session.new", capabilities=capabilities)

@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from smartgw.commands.demo.model import MODELS, respond
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Host, wait_until
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Nats
 from tests.support.upstreams import Connection, Request, Script, each
 
@@ -25,7 +25,11 @@ def model(connection: Connection, request: Request) -> None:
     operation = request.raw_target.decode().partition("?")[0].removeprefix("/v1/")
     model_response = respond(operation, json.loads(request.body or b"{}"))
     if len(model_response.parts) == 1:
-        connection.reply(model_response.parts[0], f"{model_response.status} OK", f"Content-Type: {model_response.media_type}")
+        connection.reply(
+            model_response.parts[0],
+            f"{model_response.status} OK",
+            f"Content-Type: {model_response.media_type}",
+        )
         return
     stream(connection, model_response.parts)
 

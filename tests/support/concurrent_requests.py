@@ -7,7 +7,9 @@ import threading
 from tests.support.gateway import Gateway, Host
 
 
-def send_concurrently(gateways: list[Gateway], host: Host, caller: str, callers: int, requests_each: int) -> list[int]:
+def send_concurrently(
+    gateways: list[Gateway], host: Host, caller: str, callers: int, requests_each: int
+) -> list[int]:
     """Send requests from concurrent clients, one connection each, and return the statuses."""
     statuses: list[int] = []
     lock = threading.Lock()

@@ -14,14 +14,22 @@ ROLLBACKS = "/api/v3/rollbacks?wait=60"
 
 
 @contextmanager
-def gateways_with_shared_state(folder: Path, *settings: Config, nats: Nats | None = None) -> Iterator[list[Gateway]]:
+def gateways_with_shared_state(
+    folder: Path, *settings: Config, nats: Nats | None = None
+) -> Iterator[list[Gateway]]:
     """Start gateways `gw-0`, `gw-1` and so on, each with folders for its state and plugins."""
     server = nats or Nats(jetstream=True).start()
     cluster = Cluster(nats=server, enrolled=1)
     try:
-        gateways = [Gateway(cluster, with_own_folders(folder, f"gw-{n}", overrides)) for n, overrides in enumerate(settings)]
+        gateways = [
+            Gateway(cluster, with_own_folders(folder, f"gw-{n}", overrides))
+            for n, overrides in enumerate(settings)
+        ]
         cluster.start(*gateways)
-        wait_until(lambda: all(len(gateway_reports(overrides)) == len(gateways) for overrides in gateways), description="reports")
+        wait_until(
+            lambda: all(len(gateway_reports(overrides)) == len(gateways) for overrides in gateways),
+            description="reports",
+        )
         yield gateways
     finally:
         cluster.stop()
@@ -58,7 +66,10 @@ def apply(gateway: Gateway, status: int = 200, **change: object) -> Any:
 
 def gateway_reports(gateway: Gateway) -> dict[str, Any]:
     """Return the reports that a gateway has received, by gateway ID."""
-    return {overrides["gateway"]: overrides for overrides in call(gateway, "GET", "/api/v3/gateways")["gateways"]}
+    return {
+        overrides["gateway"]: overrides
+        for overrides in call(gateway, "GET", "/api/v3/gateways")["gateways"]
+    }
 
 
 def respond_with(text: object, *plugins: object) -> dict[str, Any]:

@@ -45,7 +45,12 @@ def pids(manifest: dict[str, Any]) -> list[int]:
     all_pids: list[int] = []
     for cluster in manifest["clusters"]:
         exc_info = cluster["pids"]
-        all_pids += [*exc_info["gateway"], exc_info["nats"], exc_info["valkey"], *exc_info["hosts"].values()]
+        all_pids += [
+            *exc_info["gateway"],
+            exc_info["nats"],
+            exc_info["valkey"],
+            *exc_info["hosts"].values(),
+        ]
     return all_pids
 
 
@@ -80,7 +85,9 @@ def demo_request(
     cluster_index: int = 0,
 ) -> tuple[int, bytes]:
     """Send a request to an app through the given cluster, and return the status and body."""
-    status, content, _ = demo_request_with_headers(manifest, path, method, app=app, body=body, cluster_index=cluster_index)
+    status, content, _ = demo_request_with_headers(
+        manifest, path, method, app=app, body=body, cluster_index=cluster_index
+    )
     return status, content
 
 
@@ -94,7 +101,9 @@ def demo_request_with_headers(
     cluster_index: int = 0,
 ) -> tuple[int, bytes, http.client.HTTPMessage]:
     """Send a request to an app and return the status, body and headers."""
-    connection = http.client.HTTPConnection(manifest["clusters"][cluster_index]["http"], timeout=PATIENCE)
+    connection = http.client.HTTPConnection(
+        manifest["clusters"][cluster_index]["http"], timeout=PATIENCE
+    )
     try:
         headers = {"Host": f"{app}.{manifest['base_domain']}"}
         connection.request(method, path, body=body or None, headers=headers)

@@ -16,7 +16,7 @@ from typing import Any
 
 from tests.support.federation import Federation
 from tests.support.gateway import Config, Host, wait_until
-from tests.support.raw_http import RawResponse, InvalidResponse
+from tests.support.raw_http import InvalidResponse, RawResponse
 from tests.support.upstreams import Connection, Script, each
 
 DEADLINE = 4.0
@@ -235,7 +235,9 @@ class Wired(Federation):
         """Start a host for this app in each given cluster, or in all clusters by default."""
         return {one: self.host(one, app, answering_as(one)) for one in ids or self.gateways}
 
-    def ask(self, at: str, app: str, target: str = "/", method: str = "GET", **more: Any) -> RawResponse:
+    def ask(
+        self, at: str, app: str, target: str = "/", method: str = "GET", **more: Any
+    ) -> RawResponse:
         """Send a request to a cluster's gateway."""
         fields = more.pop("fields", ())
         return self.gateways[at].request(self.hostname(app), target, method, *fields, **more)

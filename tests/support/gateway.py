@@ -28,7 +28,7 @@ from smartgw.cli.client import ApiEndpoint, Unreachable, _send_once
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import PATIENCE, Nats, Server, free_port, pause
 from tests.support.upstreams import Script, Upstream, serve
 
@@ -46,13 +46,18 @@ _EXTENDED_TIMEOUTS = {
 }
 DEFAULT_TIMEOUTS: Config = {
     section: {name: getattr(defaults, name) for name in _EXTENDED_TIMEOUTS[section]}
-    for section, defaults in (("upstream", headers.UpstreamConfig()), ("redis", headers.RedisConfig()))
+    for section, defaults in (
+        ("upstream", headers.UpstreamConfig()),
+        ("redis", headers.RedisConfig()),
+    )
 }
 """The production defaults of the timeouts that tests extend, for tests that measure them."""
 
 
 def wait_until(
-    condition: Callable[[], object], timeout: float = PATIENCE, description: str | Callable[[], object] = ""
+    condition: Callable[[], object],
+    timeout: float = PATIENCE,
+    description: str | Callable[[], object] = "",
 ) -> None:
     """Poll until `condition()` is true.
 

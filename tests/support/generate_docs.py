@@ -19,9 +19,9 @@ from smartgw_hosts.protocol.challenge import (
     CONTEXT,
     Challenge,
     ChallengeResponder,
-    verify_response,
     request,
     signed_bytes,
+    verify_response,
 )
 from smartgw_hosts.protocol.enrollment import parse
 from smartgw_hosts.protocol.identity import Identity, encode64
@@ -261,7 +261,9 @@ def regenerate_page(page: str, text: str) -> str:
         if not section_pattern.search(text):
             raise ValueError(f"{page}: no marker for section {name}")
         generated = f"{make()}\n"
-        text = section_pattern.sub(lambda found, generated=generated: found[1] + generated + found[2], text)  # type: ignore[misc]
+        text = section_pattern.sub(
+            lambda found, generated=generated: found[1] + generated + found[2], text
+        )  # type: ignore[misc]
     return text
 
 
@@ -280,7 +282,9 @@ def _block(text: str, language: str = "text") -> str:
 
 def _hex(data: bytes) -> str:
     text = data.hex()
-    return "\n".join(text[section_pattern : section_pattern + 64] for section_pattern in range(0, len(text), 64))
+    return "\n".join(
+        text[section_pattern : section_pattern + 64] for section_pattern in range(0, len(text), 64)
+    )
 
 
 def _abbreviate(data: bytes) -> str:

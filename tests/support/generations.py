@@ -52,7 +52,9 @@ def gateway_with_handover(cluster: Cluster, changes: Config | None = None) -> Ga
     return gateway.start()
 
 
-def signal_and_wait(server: Server, signum: signal.Signals = signal.SIGTERM, timeout: float = PATIENCE) -> int:
+def signal_and_wait(
+    server: Server, signum: signal.Signals = signal.SIGTERM, timeout: float = PATIENCE
+) -> int:
     """Send a signal and wait for the exit code."""
     server.signal(signum)
     return exit_code(server, timeout)

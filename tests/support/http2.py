@@ -127,7 +127,9 @@ class Http2Client:
         """Send more body data, stopping early if the stream has ended."""
         view = memoryview(body)
         while view:
-            size = min(self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size)
+            size = min(
+                self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size
+            )
             if size:
                 self.h2.send_data(stream_id, bytes(view[:size]))
                 view = view[size:]

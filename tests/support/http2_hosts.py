@@ -44,7 +44,12 @@ class Http2HostConnection:
         return received_events
 
     def respond(
-        self, stream_id: int, body: bytes = b"ok", *, status: str = "200", headers: Sequence[Field] = ()
+        self,
+        stream_id: int,
+        body: bytes = b"ok",
+        *,
+        status: str = "200",
+        headers: Sequence[Field] = (),
     ) -> None:
         """Send a complete response. The body must fit in the flow control windows."""
         self.h2.send_headers(stream_id, [(":status", status), *headers])

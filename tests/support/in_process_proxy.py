@@ -10,8 +10,8 @@ import pytest
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.records import register
-from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.metering.data.extension import Metering
 from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.proxy.auth.api_keys import ApiKey, api_key_digest, format_api_key
@@ -95,7 +95,9 @@ class InProcessProxy:
         """Create or replace an API key, and return its text."""
         key_id = key_id_of(name)
         text = format_api_key(key_id, secret * 32)
-        self.authenticator.update_keys({key_id: ApiKey(key_id, api_key_digest(text), apps, **fields)})
+        self.authenticator.update_keys(
+            {key_id: ApiKey(key_id, api_key_digest(text), apps, **fields)}
+        )
         return text
 
     def exchange(

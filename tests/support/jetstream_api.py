@@ -36,7 +36,9 @@ def jetstream_request(server: Nats, subject: str, payload: bytes = b"") -> Any:
 
 def count_messages(server: Nats) -> int:
     """Count the bucket's messages, including deleted keys and earlier revisions."""
-    return int(jetstream_request(server, jetstream.bucket_info_subject(BUCKET))["state"]["messages"])
+    return int(
+        jetstream_request(server, jetstream.bucket_info_subject(BUCKET))["state"]["messages"]
+    )
 
 
 async def back_up(client: Client, bucket: str) -> Backup:

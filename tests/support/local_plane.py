@@ -16,11 +16,11 @@ from smartgw.base.os.listeners import HTTP, ListeningSocket
 from smartgw.base.settings.core import Settings
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
-from smartgw.features.apps.records import RulesHead, RulesPart, split_rules, register
+from smartgw.features.apps.records import RulesHead, RulesPart, register, split_rules
 from smartgw.features.dns.records import ID_BYTES, part_name
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.worker.data_plane import ProcessConfig
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry, StateDiff
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, StateDiff
 from smartgw.state.kinds import Record, encode, key_of
 from tests.support.servers import PATIENCE
 
@@ -93,7 +93,9 @@ class LocalPlane:
             commit = revision + len(change)
             for record in change:
                 revision += 1
-                draft.apply_entry(KeyValueEntry(key_of(record), encode(record), revision, 0.0, commit))
+                draft.apply_entry(
+                    KeyValueEntry(key_of(record), encode(record), revision, 0.0, commit)
+                )
         self.state, diff = draft.build(revision, "bucket")
         return diff
 

@@ -54,13 +54,17 @@ def follow_model_quickstart(demo: Demo, use_key: Callable[[str], None] = lambda 
         wait_until(lambda: status("") == 401, timeout=60, description="a key is required")
         wait_until(lambda: status(key) == 200, timeout=60, description="the model answers")
         log = demo.folder / "background.log"
-        wait_until(lambda: "qwen-gpu is ready" in log.read_text(), timeout=60, description=log.read_text)
+        wait_until(
+            lambda: "qwen-gpu is ready" in log.read_text(), timeout=60, description=log.read_text
+        )
         use_key(key)
         assert status("sgw_wrong") == 401
         assert status(key, Host="qwen-gpu.smart-app.localhost") == 404
         for app in ("models", "qwen-gpu"):
             assert status(key, "/api/delete", Host=f"{app}.smart-app.localhost") == 404
         assert "catalog_bypassed" not in demo.type("./run smartgw status")[1]
-        wait_until(lambda: status(key, body=_COSTLY) == 429, timeout=60, description="the budget is spent")
+        wait_until(
+            lambda: status(key, body=_COSTLY) == 429, timeout=60, description="the budget is spent"
+        )
     finally:
         server.close()

@@ -112,7 +112,9 @@ def fully_redundant(gateway: Gateway) -> bool:
     """Return whether the gateway sees three working servers and three current replicas."""
     nats = nats_status(gateway)
     servers = [server["state"] for server in nats["servers"]]
-    replicas = [replica["state"] for bucket in nats["buckets"][:1] for replica in bucket["replicas"]]
+    replicas = [
+        replica["state"] for bucket in nats["buckets"][:1] for replica in bucket["replicas"]
+    ]
     return servers == ["up"] * 3 and sorted(replicas) == ["current", "current", "leader"]
 
 

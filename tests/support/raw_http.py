@@ -218,7 +218,10 @@ class Downstream:
             interim.append(response)
             response = self.head()
         response.interim = interim
-        coding, length = response.header_values("transfer-encoding"), response.header_values("content-length")
+        coding, length = (
+            response.header_values("transfer-encoding"),
+            response.header_values("content-length"),
+        )
         if coding and length:
             raise InvalidResponse("both Content-Length and Transfer-Encoding")
         if response.status == 101:

@@ -21,7 +21,7 @@ from smartgw_hosts import pinned_tls
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import identity_of
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 
 ASKED = bytes(range(16))
 
@@ -143,7 +143,9 @@ class Forwarder:
         assert isinstance(self.client.socket, ssl.SSLSocket)
         return self.client.socket
 
-    def ask(self, value: bytes | None = None, path: bytes = PATH, host: bytes = b"gw") -> RawResponse:
+    def ask(
+        self, value: bytes | None = None, path: bytes = PATH, host: bytes = b"gw"
+    ) -> RawResponse:
         """Send the peer hello, or `value` instead of a valid one."""
         if value is None:
             value = hello(self.ring, self.receiver, ASKED)

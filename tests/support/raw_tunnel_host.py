@@ -5,7 +5,7 @@ import struct
 import hpack
 
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
-from smartgw_hosts.tunnel.opening import PATH, PROTOCOL, encode_handshake, read_greeting
+from smartgw_hosts.tunnel.handshake import PATH, PROTOCOL, encode_handshake, read_greeting
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
 
 DATA, HEADERS, SETTINGS, PUSH_PROMISE, PING, WINDOW_UPDATE, CONTINUATION = 0, 1, 4, 5, 6, 8, 9

@@ -84,9 +84,7 @@ def explained(gateway: Gateway, hostname: str, path: str = "/") -> dict[str, Any
 class TlsServer:
     """A TLS server on `localhost` with a certificate for `name`."""
 
-    def __init__(
-        self, folder: Path, authority: LocalCa, name: str = FAR, now: float = 0
-    ) -> None:
+    def __init__(self, folder: Path, authority: LocalCa, name: str = FAR, now: float = 0) -> None:
         chain, key = authority.sign([name], now or time.time())
         file = folder / "server.pem"
         file.write_bytes(key + chain)

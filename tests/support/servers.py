@@ -25,7 +25,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from tests.support.nursery import ForkedProcess, measuring_coverage, nursery, can_fork
+from tests.support.nursery import ForkedProcess, can_fork, measuring_coverage, nursery
 from tests.support.process_logs import ProcessLog
 
 READY_SECONDS = 90.0

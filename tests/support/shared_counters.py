@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 
 from smartgw.base.telemetry.counters import Counters
-from smartgw.proxy.limits.redis_discovery import RedisTarget, RedisAddress
+from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import Check, SharedCounters
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE, Valkey

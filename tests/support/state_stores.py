@@ -17,10 +17,10 @@ from smartgw.app import load_kinds
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.records import App, register
 from smartgw.state import jetstream
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.store import JetStreamStore
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.gateway import Cluster
 from tests.support.servers import PATIENCE, Nats, free_port
 

@@ -32,18 +32,18 @@ from smartgw.features.domains.records import DomainClaim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.rollouts.api import RolloutsApi
-from smartgw.features.rollouts.data.split import VariantChooser, CanaryTable
+from smartgw.features.rollouts.data.split import CanaryTable, VariantChooser
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine
 from smartgw.features.rollouts.records import Rollout, WaveStatus, active_rollouts
 from smartgw.features.rollouts.reports import ReportTracker
-from smartgw.features.rollouts.service import advance, finish, reauthorize, build_canary
+from smartgw.features.rollouts.service import advance, build_canary, finish, reauthorize
 from smartgw.features.rollouts.writes import check_pins, pending_changes
 from smartgw.features.tenants.feature import tenant_checks
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.policy import AppState
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.enrollment import Enrollment

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from smartgw_certs.local import LocalCa, new_local_ca
 from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Config, Gateway
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import PATIENCE, free_port
 
 WILDCARDS = (BASE_DOMAIN, f"*.{BASE_DOMAIN}", BROWSER_DOMAIN, f"*.{BROWSER_DOMAIN}")

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw_dns.dnssec.signed_zone import SignedZone
-from smartgw_dns.zones.catalog import DS, Answer, Catalog, OwnedRRset, LookupStep
+from smartgw_dns.zones.catalog import DS, Answer, Catalog, LookupStep, OwnedRRset
 from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, MatchKind, Zone, rank
 
 _MAX_OPTIONAL_RRSETS = 8
@@ -47,7 +47,9 @@ def prove(answer: Answer, *, first_gap: bool = True) -> Answer:
     if first is zone.negative:
         other = ASTERISK + match.key if match.fit is MatchKind.MISSING else match.key
         denied += [*names_to_deny(steps[-1]), (zone, other)]
-    elif match.fit is MatchKind.CUT and first is match.entry.get(NS) and isinstance(zone, SignedZone):
+    elif (
+        match.fit is MatchKind.CUT and first is match.entry.get(NS) and isinstance(zone, SignedZone)
+    ):
         if (ds := match.entry.get(DS)) is None:
             denied.append((zone, match.key))
         else:

@@ -31,8 +31,8 @@ from smartgw_dns.zones.zone import (
     ROOT,
     RRSIG,
     Entry,
-    MatchKind,
     Match,
+    MatchKind,
     RRset,
     Zone,
     key_of_rank,
@@ -75,7 +75,9 @@ class NameOrder:
                 run.insert(at, ranked)
             else:
                 del run[at]
-            pieces = list(_chunks(iter(run), _RUN_LENGTH if len(run) == 2 * _RUN_LENGTH else 2 * _RUN_LENGTH))
+            pieces = list(
+                _chunks(iter(run), _RUN_LENGTH if len(run) == 2 * _RUN_LENGTH else 2 * _RUN_LENGTH)
+            )
             runs[number : number + 1] = pieces
             firsts[number : number + 1] = [piece[0] for piece in pieces]
         return NameOrder(runs, firsts)
@@ -192,7 +194,11 @@ def sign(
     if isinstance(before, SignedZone):
         signer, changed = before.signer, [*keyed.entries.differing(before.entries)]
         order = before.order.changed(
-            {key: _has_records(keyed, key) for key in changed if _has_records(keyed, key) != _has_records(before, key)}
+            {
+                key: _has_records(keyed, key)
+                for key in changed
+                if _has_records(keyed, key) != _has_records(before, key)
+            }
         )
     else:
         order = NameOrder.of(key for key, entry in zone.entries.items() if entry.rrsets)

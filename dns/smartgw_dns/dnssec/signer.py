@@ -15,7 +15,7 @@ import dns.exception
 from dns.rdtypes.ANY.DNSKEY import DNSKEY as Dnskey
 
 from smartgw_dns.zones.records import canonical
-from smartgw_dns.zones.zone import ASTERISK, DNSKEY, NSEC, RRset, name_of, label_offsets
+from smartgw_dns.zones.zone import ASTERISK, DNSKEY, NSEC, RRset, label_offsets, name_of
 
 ALGORITHM: Final = 13
 SHA256: Final = 2

@@ -185,7 +185,9 @@ def advance(signing: Signing, parent: ParentView, now: int, *, propagated: bool)
 def observe(signing: Signing, parent: ParentView, now: int) -> Signing:
     """Return the state with the DS records that the parent shows now."""
     ds_ttl = max(signing.ds_ttl, parent.ttl)
-    keys = tuple(_observe_key(key, parent, now + ds_ttl + PROPAGATION_SECONDS) for key in signing.keys)
+    keys = tuple(
+        _observe_key(key, parent, now + ds_ttl + PROPAGATION_SECONDS) for key in signing.keys
+    )
     return replace(signing, keys=keys, ds_ttl=ds_ttl)
 
 
@@ -244,7 +246,9 @@ def check_end(signing: Signing, parent: ParentView, now: int) -> None:
         raise UnsafeStep("ds_present", f"resolvers may have the DS until {utc_text(until)}")
     if not parent.complete:
         unresponsive = ", ".join(name for name, keys in parent.servers.items() if keys is None)
-        reason = f"no answer from {unresponsive}" if unresponsive else "its name servers cannot be found"
+        reason = (
+            f"no answer from {unresponsive}" if unresponsive else "its name servers cannot be found"
+        )
         raise UnsafeStep("parent_unknown", f"the parent may have a DS: {reason}")
     if any(key.awaited for key in signing.keys):
         raise UnsafeStep("ds_expected", "the parent was offered a DS, and may still publish it")
@@ -258,7 +262,9 @@ def next_step(signing: Signing, now: float, *, own_parent: bool) -> str:
         when = f"{signing.ttl} s after all name servers have the key (smartgw zones check)"
         if new.known_at is not None:
             when = f"at {utc_text(new.known_at)}"
-        instruction = "The gateways set the DS" if own_parent else "Wait. Set the DS at the registrar"
+        instruction = (
+            "The gateways set the DS" if own_parent else "Wait. Set the DS at the registrar"
+        )
         return f"{instruction} {when}. Until then, resolvers may have answers without this key."
     missing = not signing.ending and new.at_parent is not AtParent.ALL
     ds_remains = any(key.at_parent is not AtParent.NONE for key in retiring)

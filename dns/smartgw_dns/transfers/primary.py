@@ -45,8 +45,8 @@ from smartgw_dns.zones.zone import (
     SOA,
     RRset,
     Zone,
-    parent,
     label_offsets,
+    parent,
     text_of,
     wire_of,
 )
@@ -284,7 +284,9 @@ class Primary:
         def message(body: Body) -> bytes:
             section = (body[0], 0, 0), body[1]
             encoded = EncodedAnswer(int(dns.flags.AA), *section, *section, None)
-            return tsig.sign(responder.message(query, encoded, address, max_bytes), int(self._wall()))
+            return tsig.sign(
+                responder.message(query, encoded, address, max_bytes), int(self._wall())
+            )
 
         if tsig.error:
             error = dns.rcode.to_text(tsig.error, tsig=True)
@@ -302,7 +304,11 @@ class Primary:
         client_serial = query.serial if qtype == IXFR else None
         if qtype == IXFR and client_serial is None:
             return refuse(FORMERR, "refused")
-        if qtype == SOA or not tcp or (client_serial is not None and not is_higher(zone.serial, client_serial)):
+        if (
+            qtype == SOA
+            or not tcp
+            or (client_serial is not None and not is_higher(zone.serial, client_serial))
+        ):
             return message((1, b"".join(*contents.soa_only(zone))))
         if len(self._running[secondary]) >= MAX_CONCURRENT_TRANSFERS:
             return refuse(SERVFAIL, "busy")
@@ -323,7 +329,9 @@ class Primary:
         message: Callable[[Body], bytes],
     ) -> Transfer:
         versions = self._versions.get(zone.origin, ())
-        old = next((item for item in versions if item.serial == client_serial and zone in versions), None)
+        old = next(
+            (item for item in versions if item.serial == client_serial and zone in versions), None
+        )
         outcome = "aborted"
         try:
             for body in self._bodies(old, zone):

@@ -19,13 +19,13 @@ from smartgw_dns.zones.zone import (
     NS,
     BytesMap,
     Entry,
-    MatchKind,
     Match,
+    MatchKind,
     RRset,
     Zone,
+    label_offsets,
     name_of,
     parent,
-    label_offsets,
     wire_of,
     within,
 )
@@ -132,7 +132,9 @@ def answer(find: Callable[[bytes, int], Zone | None], qname: bytes, qtype: int) 
         if target is None:
             break
         name, key = target, target.lower()
-        if len(builder.steps) > MAX_ALIAS_STEPS or any(key == s.name.lower() for s in builder.steps):
+        if len(builder.steps) > MAX_ALIAS_STEPS or any(
+            key == s.name.lower() for s in builder.steps
+        ):
             break
         zone = find(key, qtype)
     return builder.done()
@@ -147,10 +149,10 @@ class _AnswerBuilder:
         "answer",
         "authority",
         "glue",
-        "synthesized_end",
         "rcode",
         "referral",
         "steps",
+        "synthesized_end",
     )
 
     def __init__(self) -> None:
@@ -190,7 +192,9 @@ class _AnswerBuilder:
         return sum(len(owned.rrset.rdatas) for owned in trailing)
 
 
-def _step(builder: _AnswerBuilder, zone: Zone, place: Match, name: bytes, qtype: int) -> bytes | None:
+def _step(
+    builder: _AnswerBuilder, zone: Zone, place: Match, name: bytes, qtype: int
+) -> bytes | None:
     """Add the records of one zone for one name. Return the next name of an alias chain, or None."""
     fit, entry = place.fit, place.entry
     if fit is MatchKind.CUT and not (qtype == DS and len(place.key) == len(name)):

@@ -20,12 +20,12 @@ from smartgw_dns.zones.zone import (
     ROOT,
     SOA,
     Entry,
-    MatchKind,
     Match,
+    MatchKind,
     Zone,
+    label_offsets,
     order,
     parent,
-    label_offsets,
     text_of,
     type_text,
     within,
@@ -132,12 +132,20 @@ def compare(
             if _comparable(old_answer) == _comparable(new_answer):
                 continue
             if rdtype in written_types:
-                own.append(Difference(name, rdtype, before=old_answer, after=new_answer, effect=None, by=key))
+                own.append(
+                    Difference(
+                        name, rdtype, before=old_answer, after=new_answer, effect=None, by=key
+                    )
+                )
             else:
-                others.append(Difference(name, rdtype, old_answer, new_answer, *_effect(key, *matches)))
+                others.append(
+                    Difference(name, rdtype, old_answer, new_answer, *_effect(key, *matches))
+                )
     complete = complete and len(names) <= MAX_COMPARED_NAMES
     complete = complete and max(len(own), len(others)) <= MAX_LISTED_DIFFERENCES
-    return Differences(tuple(own[:MAX_LISTED_DIFFERENCES]), tuple(others[:MAX_LISTED_DIFFERENCES]), complete)
+    return Differences(
+        tuple(own[:MAX_LISTED_DIFFERENCES]), tuple(others[:MAX_LISTED_DIFFERENCES]), complete
+    )
 
 
 def _comparable(answer: Answer) -> tuple[object, ...]:
@@ -300,10 +308,18 @@ def compare_zone_presence(catalog: Catalog, before: Zone | None, after: Zone | N
     others: list[Difference] = []
     if above is not None:
         zone_questions = {(name.lower(), rdtype) for name, rdtype in _questions(zone, origin)}
-        parent_questions = (question for question in _questions(above, origin) if (question[0].lower(), question[1]) not in zone_questions)
-        others = _differences(old, new, questions=parent_questions, effect=Effect.MOVED, by=above.origin)
+        parent_questions = (
+            question
+            for question in _questions(above, origin)
+            if (question[0].lower(), question[1]) not in zone_questions
+        )
+        others = _differences(
+            old, new, questions=parent_questions, effect=Effect.MOVED, by=above.origin
+        )
     complete = max(len(own), len(others)) <= MAX_LISTED_DIFFERENCES
-    return Differences(tuple(own[:MAX_LISTED_DIFFERENCES]), tuple(others[:MAX_LISTED_DIFFERENCES]), complete)
+    return Differences(
+        tuple(own[:MAX_LISTED_DIFFERENCES]), tuple(others[:MAX_LISTED_DIFFERENCES]), complete
+    )
 
 
 def _questions(zone: Zone, origin: bytes) -> Iterator[tuple[bytes, int]]:
@@ -325,7 +341,9 @@ def _differences(
     for name, rdtype in questions:
         old_answer, new_answer = old.lookup_wire(name, rdtype), new.lookup_wire(name, rdtype)
         if (old_answer.rcode, old_answer.answer) != (new_answer.rcode, new_answer.answer):
-            found.append(Difference(name, rdtype, before=old_answer, after=new_answer, effect=effect, by=by))
+            found.append(
+                Difference(name, rdtype, before=old_answer, after=new_answer, effect=effect, by=by)
+            )
         if len(found) > MAX_LISTED_DIFFERENCES:
             break
     return found

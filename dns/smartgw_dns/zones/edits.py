@@ -69,16 +69,24 @@ _DESCRIPTIONS = {
     ZoneRule.SOA_ELSEWHERE: "is not the zone apex, so it cannot have an SOA record",
     ZoneRule.SOA_MISSING: "has no SOA record",
     ZoneRule.NS_MISSING: "has no NS record",
-    ZoneRule.DNAME_AND_NS: "has both NS and DNAME, which is only allowed at the apex (RFC 6672 2.3)",
+    ZoneRule.DNAME_AND_NS: (
+        "has both NS and DNAME, which is only allowed at the apex (RFC 6672 2.3)"
+    ),
     ZoneRule.TOO_LARGE: f"has an RRset that exceeds the response limit of {MAX_RRSET_BYTES} bytes",
     ZoneRule.TOO_MANY: f"has records of more than {MAX_TYPES_PER_NAME} types",
-    ZoneRule.ZONE_TOO_LARGE: "exceeds the maximum zone size; use fewer or shorter names and records",
-    ZoneRule.DNSSEC_RECORDS: "has keys, signatures or NSEC records; remove them, because the gateway "
+    ZoneRule.ZONE_TOO_LARGE: (
+        "exceeds the maximum zone size; use fewer or shorter names and records"
+    ),
+    ZoneRule.DNSSEC_RECORDS: "has keys, signatures or NSEC records; remove them, because the "
+    "gateway "
     "makes those of a signed zone",
-    ZoneRule.DS_WITHOUT_NS: "has a DS, which a signed zone allows only at a delegation (RFC 4035 2.4)",
+    ZoneRule.DS_WITHOUT_NS: (
+        "has a DS, which a signed zone allows only at a delegation (RFC 4035 2.4)"
+    ),
     ZoneRule.OBSOLETE_TYPE: "has records of an obsolete type, such as MB, which cannot be signed",
     ZoneRule.WILDCARD_NS: "is a wildcard with NS, which resolvers cannot validate (RFC 4592 4.2)",
-    ZoneRule.OUTLIVES_SIGNATURES: "has a TTL above 30 days or an EXPIRE above 366 days, which is too "
+    ZoneRule.OUTLIVES_SIGNATURES: "has a TTL above 30 days or an EXPIRE above 366 days, which is "
+    "too "
     "long for a signed zone",
 }
 
@@ -274,7 +282,10 @@ class _Draft:
         if key != self.origin:
             parent_entry = self.get(parent(key))
             assert parent_entry is not None, "the parent of an entry has one"
-            self._set(parent(key), Entry(parent_entry.owner, parent_entry.rrsets, parent_entry.children - 1))
+            self._set(
+                parent(key),
+                Entry(parent_entry.owner, parent_entry.rrsets, parent_entry.children - 1),
+            )
 
     def _attach_to_parent(self, owner: bytes, child: bytes) -> None:
         """Add a new entry to the count of its parent, which is created if necessary."""

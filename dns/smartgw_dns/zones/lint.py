@@ -74,7 +74,9 @@ def lint(zone: Zone) -> Iterator[Finding]:
         if entry.get(CNAME):
             yield from _check_alias(catalog, entry)
         if key.startswith(ASTERISK) and (entry.get(NS) or entry.get(DNAME)):
-            description = "is a wildcard with NS or DNAME, whose behavior is undefined (RFC 4592 4.2)"
+            description = (
+                "is a wildcard with NS or DNAME, whose behavior is undefined (RFC 4592 4.2)"
+            )
             yield _finding(Advice.UNDEFINED_WILDCARD, entry, description)
         if not entry.rrsets:
             yield from _check_shadowing(zone, key, entry)
@@ -144,7 +146,9 @@ def _check_targets(zone: Zone, key: bytes, entry: Entry) -> Iterator[Finding]:
                     yield _finding(Advice.NO_GLUE, entry, f"has {name}, which has no glue record")
             elif found is not None and found.get(CNAME):
                 yield _finding(Advice.TARGET_IS_ALIAS, entry, f"has {name}, which is an alias")
-            elif place.fit is MatchKind.MISSING or (found and not (found.get(A) or found.get(AAAA))):
+            elif place.fit is MatchKind.MISSING or (
+                found and not (found.get(A) or found.get(AAAA))
+            ):
                 yield _finding(Advice.NO_ADDRESS, entry, f"has {name}, which has no address")
 
 

@@ -18,7 +18,15 @@ import dns.tokenizer
 import dns.ttl
 
 from smartgw_dns.zones.catalog import AAAA, A
-from smartgw_dns.zones.edits import MAX_RRSET_BYTES, SINGLETON_TYPES, Change, EditRefused, ZoneRule, build, violated_rule
+from smartgw_dns.zones.edits import (
+    MAX_RRSET_BYTES,
+    SINGLETON_TYPES,
+    Change,
+    EditRefused,
+    ZoneRule,
+    build,
+    violated_rule,
+)
 from smartgw_dns.zones.records import (
     ASCII_NAMES,
     MAX_TTL,
@@ -307,7 +315,9 @@ class Reader:
         if len(rdatas) >= _SMALL_RRSET:
             self.sizes[key, rdtype] = size
         if size > MAX_RRSET_BYTES:
-            raise self._error(f"{text_of(key)} {ZoneRule.TOO_LARGE.description}", ZoneRule.TOO_LARGE)
+            raise self._error(
+                f"{text_of(key)} {ZoneRule.TOO_LARGE.description}", ZoneRule.TOO_LARGE
+            )
 
     def _admit(self, owner: bytes, rdtype: int) -> None:
         if self.zone is None:

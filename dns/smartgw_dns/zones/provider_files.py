@@ -160,7 +160,9 @@ class _Tokenizer(BoundedTokenizer):
         relative: ambiguous names that can only be resolved at the end of the file.
     """
 
-    def __init__(self, text: str, zone: bytes, absolute_names: frozenset[str] = frozenset()) -> None:
+    def __init__(
+        self, text: str, zone: bytes, absolute_names: frozenset[str] = frozenset()
+    ) -> None:
         super().__init__(text, idna_codec=ASCII_NAMES)
         self.rdtype = self.line = 0
         self.relative: list[_Relative] = []

@@ -79,7 +79,9 @@ def in_quotes(rdtype: int, text: str) -> str:
 
 
 def _pieces(string: bytes) -> list[bytes]:
-    return [string[at : at + MAX_STRING_BYTES] for at in range(0, len(string), MAX_STRING_BYTES)] or [b""]
+    return [
+        string[at : at + MAX_STRING_BYTES] for at in range(0, len(string), MAX_STRING_BYTES)
+    ] or [b""]
 
 
 MAX_TTL = (1 << 31) - 1  # RFC 2181 8
@@ -128,7 +130,9 @@ def read_name(text: object) -> bytes:
     try:
         name = dns.name.from_text(text, None)
     except dns.exception.DNSException as error:
-        raise RecordRefused("name", f"{text[:300]!r} is not a name: {_error_text(error)}") from error
+        raise RecordRefused(
+            "name", f"{text[:300]!r} is not a name: {_error_text(error)}"
+        ) from error
     if not name.is_absolute():
         raise RecordRefused("name", f"{text[:300]!r} is not absolute; end it with a dot")
     return wire_of(name)

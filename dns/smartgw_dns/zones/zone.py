@@ -137,7 +137,9 @@ class BytesMap(Generic[V]):
         own_parts, other_parts = self._parts, other._parts
         if len(own_parts) == len(other_parts):
             unshared = [*compress(range(len(own_parts)), map(is_not, own_parts, other_parts))]
-            own_parts, other_parts = (tuple(parts[at] for at in unshared) for parts in (own_parts, other_parts))
+            own_parts, other_parts = (
+                tuple(parts[at] for at in unshared) for parts in (own_parts, other_parts)
+            )
         for part in own_parts:
             yield from (key for key, value in part.items() if other.get(key) is not value)
         for part in other_parts:
@@ -205,7 +207,9 @@ class RRset:
     def records(self, owner: bytes) -> list[bytes]:
         """Return each record in wire format. `owner` is a name in wire format, or a pointer."""
         rdtype, ttl = self.rdtype, self.ttl
-        return [owner + RECORD_HEAD.pack(rdtype, _IN, ttl, len(rdata)) + rdata for rdata in self.rdatas]
+        return [
+            owner + RECORD_HEAD.pack(rdtype, _IN, ttl, len(rdata)) + rdata for rdata in self.rdatas
+        ]
 
     def to_dnspython(self) -> list[dns.rdata.Rdata]:
         """Return the rdata as dnspython objects."""

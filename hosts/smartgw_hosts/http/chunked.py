@@ -32,11 +32,11 @@ class ChunkedBody:
     """
 
     __slots__ = (
-        "_extension_bytes",
         "_buffer",
-        "_remaining",
+        "_extension_bytes",
         "_max_fields",
         "_max_trailer",
+        "_remaining",
         "_state",
         "chunks",
         "done",
@@ -128,7 +128,9 @@ class ChunkedBody:
         """Like `feed`, but stop after about half a millisecond's worth of chunks."""
         return self.feed(data, start, _CHUNKS_PER_BATCH)
 
-    def _decode_small_chunks(self, data: bytes, i: int, payload: list[bytes], max_chunks: int) -> int:
+    def _decode_small_chunks(
+        self, data: bytes, i: int, payload: list[bytes], max_chunks: int
+    ) -> int:
         """Decode complete small chunks from index `i`, and return the index where they end."""
         before = len(payload)
         last = before + max_chunks - self.chunks

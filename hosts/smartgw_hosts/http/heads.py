@@ -12,12 +12,12 @@ from smartgw_hosts.http.syntax import LINE_BYTES as LINE_BYTES
 from smartgw_hosts.http.syntax import (
     MAX_METHOD,
     METHODS,
-    describe_bad_header,
-    split_header_list,
-    normalize_header_name,
     allowed_bytes_table,
+    describe_bad_header,
+    normalize_header_name,
     repair_headers,
     request_line,
+    split_header_list,
     split_target,
     status_line,
 )
@@ -53,7 +53,9 @@ HTTP_2: Final = 20
 
 _LINE: Final = allowed_bytes_table(LINE_BYTES)
 _PLAIN_TARGET: Final = allowed_bytes_table(LINE_BYTES.translate(None, b"\t #"))
-_PLAIN_HOST: Final = allowed_bytes_table(b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-_:[]")
+_PLAIN_HOST: Final = allowed_bytes_table(
+    b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-_:[]"
+)
 _OWS: Final = b" \t"
 # Search by integer, because `bytes in bytes` makes CPython raise and discard an exception.
 _TAB: Final = 0x09
@@ -91,7 +93,15 @@ class HeaderClassifier:
         lines: a bounded cache of the kind of each complete header line.
     """
 
-    __slots__ = ("_responses", "_max_entries", "_bounds", "_classify", "_sections", "kinds", "lines")
+    __slots__ = (
+        "_bounds",
+        "_classify",
+        "_max_entries",
+        "_responses",
+        "_sections",
+        "kinds",
+        "lines",
+    )
 
     def __init__(self, classify: Callable[[bytes], int], max_entries: int = 4_096) -> None:
         self.kinds: dict[bytes, int] = {}
@@ -207,6 +217,7 @@ class RequestHead:
 
     __slots__ = (
         "authority",
+        "captured",
         "expect",
         "keep_alive",
         "length",
@@ -214,7 +225,6 @@ class RequestHead:
         "marked",
         "method",
         "nominated",
-        "captured",
         "target",
         "upgrade",
         "version",
@@ -265,12 +275,12 @@ class ResponseHead:
     """
 
     __slots__ = (
+        "captured",
         "keep_alive",
         "length",
         "lines",
         "marked",
         "nominated",
-        "captured",
         "phrase",
         "status",
         "upgrade",
@@ -357,7 +367,9 @@ def parse_request(head: bytes, names: HeaderClassifier, bounds: Bounds) -> Reque
     return parse_parts(first, fields, names, bounds)
 
 
-def parse_parts(first: bytes, fields: bytes, names: HeaderClassifier, bounds: Bounds) -> RequestHead:
+def parse_parts(
+    first: bytes, fields: bytes, names: HeaderClassifier, bounds: Bounds
+) -> RequestHead:
     """Like `parse_request`, but with the request line and header lines passed separately."""
     header_section, host_line = None, None
     # Do not cache POST, PUT and PATCH headers, because Content-Length changes with each body.
@@ -503,7 +515,8 @@ def parse_repeated(
         cached is None
         or (method != b"GET" and method not in METHODS)
         or len(target) > bounds.target
-        or len(method) + len(target) + len(host or b"") + len(fields) + _HEAD_OVERHEAD_BYTES > bounds.field_line
+        or len(method) + len(target) + len(host or b"") + len(fields) + _HEAD_OVERHEAD_BYTES
+        > bounds.field_line
         or not target.startswith(b"/")
         or target.translate(_PLAIN_TARGET) != target
     ):

@@ -84,15 +84,15 @@ class Http2Session(asyncio.Protocol):
 
     __slots__ = (
         "_blocked",
-        "_write_paused",
+        "_close_reason_known",
         "_closing",
         "_control",
-        "_close_reason_known",
+        "_draining",
         "_flushing",
         "_h2",
-        "_draining",
         "_pending_resets",
         "_window_update_credit",
+        "_write_paused",
         "flush_queue",
         "loop",
         "transport",
@@ -280,14 +280,18 @@ class Http2Session(asyncio.Protocol):
         self.flush_soon()
 
     def _add_window_update_credit(self, parts: int) -> None:
-        self._window_update_credit = min(self._window_update_credit + _WINDOW_UPDATES_PER_PART * parts, _MAX_WINDOW_UPDATE_CREDIT)
+        self._window_update_credit = min(
+            self._window_update_credit + _WINDOW_UPDATES_PER_PART * parts, _MAX_WINDOW_UPDATE_CREDIT
+        )
 
     def apply_backpressure(self, stream: SessionStream) -> None:
         """Pause a stream's sender if the peer is not reading."""
         self._add_window_update_credit(1)
         if stream not in self._blocked:
             queued = self._h2.queued_body_size(stream.number)
-            if queued > _HIGH_WATER_BYTES or (queued > _LOW_WATER_BYTES and self._is_stuck(stream.number, queued)):
+            if queued > _HIGH_WATER_BYTES or (
+                queued > _LOW_WATER_BYTES and self._is_stuck(stream.number, queued)
+            ):
                 self._blocked.add(stream)
                 stream.block(True)
 
@@ -554,7 +558,13 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         # response.
         connection_window = streams * window
         super().__init__(
-            ngh2.Role.CLIENT, flush_queue, loop, bounds, settings, connection_window, any_resets=any_resets
+            ngh2.Role.CLIENT,
+            flush_queue,
+            loop,
+            bounds,
+            settings,
+            connection_window,
+            any_resets=any_resets,
         )
         self.streams: dict[int, ResponseT] = {}
         self._resets = TokenBucket(_RESET_RATE, _RESET_BURST)

@@ -22,7 +22,9 @@ _TOKEN: Final = allowed_bytes_table(
 )
 
 _LETTERS_AND_DIGITS = b"abcdefghijklmnopqrstuvwxyz0123456789"
-_NORMALIZE_TABLE = bytes(byte if byte in _LETTERS_AND_DIGITS else 45 for byte in bytes(range(256)).lower())
+_NORMALIZE_TABLE = bytes(
+    byte if byte in _LETTERS_AND_DIGITS else 45 for byte in bytes(range(256)).lower()
+)
 
 
 def normalize_header_name(name: bytes) -> bytes:

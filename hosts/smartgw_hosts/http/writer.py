@@ -15,7 +15,7 @@ JOIN_LIMIT: Final = 16_384
 class FlushQueue:
     """The writers to flush at the end of this event loop iteration."""
 
-    __slots__ = ("_loop", "_callbacks", "_scheduled", "_waiting")
+    __slots__ = ("_callbacks", "_loop", "_scheduled", "_waiting")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -80,7 +80,7 @@ class BufferedWriter:
     BufferedWriter, as TLS transports do, to write through immediately.
     """
 
-    __slots__ = ("_buffered", "_posted", "_transport", "_flush_queue")
+    __slots__ = ("_buffered", "_flush_queue", "_posted", "_transport")
 
     def __init__(
         self, transport: asyncio.Transport, flush_queue: FlushQueue, *, buffered: bool = False

@@ -213,7 +213,8 @@ def parse(text: bytes, *, strict: bool = False) -> ClusterList:
     """
     if len(text) > MAX_BYTES:
         raise ListRefused(
-            ClusterListReason.TOO_LARGE, f"the list is {len(text)} bytes; the maximum is {MAX_BYTES}"
+            ClusterListReason.TOO_LARGE,
+            f"the list is {len(text)} bytes; the maximum is {MAX_BYTES}",
         )
     if not text.isascii():
         raise ListRefused(
@@ -272,7 +273,9 @@ def _cluster(location: str, entry: object, strict: bool) -> Cluster:
     min_count = 0 if state is ClusterState.GONE else 1
     gateways = tuple(
         _gateway(f"{location}.gateways", url)
-        for url in _string_list(f"{location}.gateways", entry.get("gateways"), min_count, MAX_GATEWAYS)
+        for url in _string_list(
+            f"{location}.gateways", entry.get("gateways"), min_count, MAX_GATEWAYS
+        )
     )
     plain = [gateway.url.startswith("http:") for gateway in gateways]
     if len(set(plain)) > 1:
@@ -287,7 +290,9 @@ def _cluster(location: str, entry: object, strict: bool) -> Cluster:
 def _gateway(location: str, url: str) -> Gateway:
     match = _URL.fullmatch(url)
     if match is None:
-        raise _malformed(f"{location}: {safe_repr(url)} is not https://host:port or http://host:port")
+        raise _malformed(
+            f"{location}: {safe_repr(url)} is not https://host:port or http://host:port"
+        )
     scheme, host = match[1], match[2].lower()
     port = int(match[3]) if match[3] else _PORTS[scheme]
     try:
@@ -353,7 +358,9 @@ def _refuse_duplicates(clusters: Iterable[Cluster]) -> None:
             seen[item] = cluster.id
 
 
-def _reject_unknown_fields(location: str, entry: Mapping[str, object], known: tuple[str, ...]) -> None:
+def _reject_unknown_fields(
+    location: str, entry: Mapping[str, object], known: tuple[str, ...]
+) -> None:
     for name in entry:
         if name not in known:
             raise _malformed(

@@ -11,8 +11,8 @@ from typing import Final
 
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import (
-    CHUNKED,
     CAPTURED,
+    CHUNKED,
     PASS,
     UNTIL_CLOSE,
     Bounds,
@@ -26,8 +26,8 @@ from smartgw_hosts.ownership.clusters import (
     PATH,
     ClusterList,
     ListRefused,
-    parse_age,
     parse,
+    parse_age,
 )
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -84,7 +84,9 @@ class ClustersSource:
             raise ClusterListUnavailable("connection refused") from None
         except (OSError, EOFError, asyncio.LimitOverrunError) as error:
             detail = error.strerror if isinstance(error, OSError) else None
-            raise ClusterListUnavailable(ascii(detail or str(error) or "the connection ended")[1:-1]) from None
+            raise ClusterListUnavailable(
+                ascii(detail or str(error) or "the connection ended")[1:-1]
+            ) from None
         except MessageRefused as rejection:
             raise ClusterListUnavailable(f"invalid response: {rejection.reason}") from None
         if head.status != 200:
@@ -96,7 +98,9 @@ class ClustersSource:
             except ListRefused as rejection:
                 raise ClusterListUnavailable(f"invalid cluster list: {rejection}") from None
         age = head.captured.get(_AGE)
-        return FetchedList(self._cached[1], parse_age(None if age is None else age.decode("latin-1")))
+        return FetchedList(
+            self._cached[1], parse_age(None if age is None else age.decode("latin-1"))
+        )
 
     async def _get(self) -> tuple[ResponseHead, bytes]:
         address = self._address
@@ -153,5 +157,6 @@ def _no_list_reason(status: int, body: bytes) -> NoListReason:
         return NoListReason.UNKNOWN
     detail = f", {reason}" if isinstance(reason, str) and _REASON.fullmatch(reason) else ""
     raise ClusterListUnavailable(
-        f"unexpected status {status}{detail}; use the gateway's internal listener or its own hostname"
+        f"unexpected status {status}{detail}; use the gateway's internal listener or its own "
+        "hostname"
     )

@@ -267,7 +267,8 @@ class ChallengeResponder:
             self._on_skew(challenge.gateway_id, (challenge.issued_ms - now_ms) / 1000)
             raise _Declined(403, _STALE)
         while self._nonces and (
-            len(self._nonces) >= MAX_NONCES or next(iter(self._nonces.values())) <= now - NONCE_TTL_SECONDS
+            len(self._nonces) >= MAX_NONCES
+            or next(iter(self._nonces.values())) <= now - NONCE_TTL_SECONDS
         ):
             self._nonces.popitem(last=False)
         if challenge.nonce in self._nonces:

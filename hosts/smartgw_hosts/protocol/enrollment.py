@@ -58,7 +58,7 @@ class Enrollment:
 class Patterns:
     """Compiled app patterns, optimized for matching 1,000 apps against 1,000 patterns."""
 
-    __slots__ = ("_suffixes", "_exact", "_multi_wildcard", "_prefix_lengths")
+    __slots__ = ("_exact", "_multi_wildcard", "_prefix_lengths", "_suffixes")
 
     def __init__(self, apps: Iterable[str]) -> None:
         suffixes_by_prefix: dict[str, list[str]] = {}
@@ -79,7 +79,9 @@ class Patterns:
 
     def refused(self, apps: tuple[str, ...]) -> set[str]:
         """Return the apps that match no pattern."""
-        unmatched = {app for app in apps if app not in self._exact and not self._matches_single_wildcard(app)}
+        unmatched = {
+            app for app in apps if app not in self._exact and not self._matches_single_wildcard(app)
+        }
         # A single search for a pattern's longest part across all apps rules out most patterns.
         text = "\n".join(unmatched) if self._multi_wildcard else ""
         for parts in self._multi_wildcard:
@@ -111,7 +113,9 @@ def allows(patterns: tuple[str, ...], app: str) -> bool:
 def check_patterns(apps: tuple[str, ...]) -> tuple[str, ...]:
     """Return the patterns unchanged. Raises ValueError if too many contain several `*`."""
     if sum(app.count("*") > 1 for app in apps) > MAX_MULTI_WILDCARD_PATTERNS:
-        raise ValueError(f"at most {MAX_MULTI_WILDCARD_PATTERNS} patterns may contain more than one *")
+        raise ValueError(
+            f"at most {MAX_MULTI_WILDCARD_PATTERNS} patterns may contain more than one *"
+        )
     return apps
 
 

@@ -50,9 +50,13 @@ def check_text(label: str, value: object) -> str:
     try:
         size = len(value.encode())
     except UnicodeEncodeError:
-        raise ValueError(f"{label} {safe_repr(value)}: must be UTF-8 (has a lone surrogate)") from None
+        raise ValueError(
+            f"{label} {safe_repr(value)}: must be UTF-8 (has a lone surrogate)"
+        ) from None
     if not 1 <= size <= MAX_APP_ID_BYTES:
-        raise ValueError(f"{label} {safe_repr(value)}: must be 1 to {MAX_APP_ID_BYTES} bytes, is {size}")
+        raise ValueError(
+            f"{label} {safe_repr(value)}: must be 1 to {MAX_APP_ID_BYTES} bytes, is {size}"
+        )
     if _CONTROL.search(value):
         raise ValueError(f"{label} {safe_repr(value)}: must not have control characters")
     return value

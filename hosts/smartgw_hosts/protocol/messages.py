@@ -176,7 +176,9 @@ class SignedMessage:
         else:
             valid = self._is_signed_by(key)
         if not valid:
-            raise HostMessageRefused(RejectionReason.BAD_SIGNATURE, f"not signed by key {key.key_id}")
+            raise HostMessageRefused(
+                RejectionReason.BAD_SIGNATURE, f"not signed by key {key.key_id}"
+            )
         return self.claims
 
     def _is_signed_by(self, key: PublicKey) -> bool:
@@ -241,7 +243,11 @@ def parse_payload(payload: bytes) -> tuple[dict[str, object], bytes, bytes]:
     signature, body = _split(payload)
     if exceeds_value_limit(body, MAX_JSON_VALUES):
         # Many commas indicate too many apps; otherwise the JSON is too deeply nested.
-        reason = RejectionReason.TOO_MANY if body.count(b",") > MAX_JSON_VALUES else RejectionReason.MALFORMED
+        reason = (
+            RejectionReason.TOO_MANY
+            if body.count(b",") > MAX_JSON_VALUES
+            else RejectionReason.MALFORMED
+        )
         raise HostMessageRefused(reason, f"more than {MAX_JSON_VALUES} values")
     try:
         return parse_object(body), signature, body
@@ -303,7 +309,9 @@ def _split(payload: bytes) -> tuple[bytes, bytes]:
     if not payload:
         raise HostMessageRefused(RejectionReason.MALFORMED, "is empty")
     if not payload.startswith(_MAGIC):
-        raise HostMessageRefused(RejectionReason.UNSIGNED, f"does not begin with {_MAGIC.decode()!r}")
+        raise HostMessageRefused(
+            RejectionReason.UNSIGNED, f"does not begin with {_MAGIC.decode()!r}"
+        )
     if payload[_HEAD : _HEAD + 1] != b"\n":
         raise HostMessageRefused(
             RejectionReason.UNSIGNED, f"needs {_SIGNATURE_CHARACTERS} characters of signature"
@@ -347,7 +355,11 @@ def read_description(document: dict[str, object]) -> Description:
     http2 = "http2" in document and _get_typed(document, "http2", bool)
     reported_reason = document.get("reason")
     # A newer host may give a reason that this version does not know.
-    reason = reported_reason if isinstance(reported_reason, str) and reported_reason in UNREADY_REASONS else APP_UNREACHABLE
+    reason = (
+        reported_reason
+        if isinstance(reported_reason, str) and reported_reason in UNREADY_REASONS
+        else APP_UNREACHABLE
+    )
     apps = _read_apps(document)
     region, version = _text(document, "region"), _text(document, "version")
     try:
@@ -364,7 +376,9 @@ def read_description(document: dict[str, object]) -> Description:
 def _read_apps(document: dict[str, object]) -> tuple[str, ...]:
     apps = _get_typed(document, "apps", list)
     if len(apps) > MAX_APPS_PER_HOST:
-        raise HostMessageRefused(RejectionReason.TOO_MANY, f"{len(apps)} apps; the maximum is {MAX_APPS_PER_HOST}")
+        raise HostMessageRefused(
+            RejectionReason.TOO_MANY, f"{len(apps)} apps; the maximum is {MAX_APPS_PER_HOST}"
+        )
     # Fast path, because every heartbeat lists all apps: a printable string has no control
     # characters or surrogates, and 64 characters are at most 256 bytes.
     return tuple(

@@ -24,5 +24,9 @@ class RateLimitedLogger:
             self._kinds.clear()
         self._kinds[kind] = (now + self._seconds, 0)
         self._logger.log(
-            level, "%s%s", text, f" ({suppressed} more of these)" if suppressed else "", exc_info=error
+            level,
+            "%s%s",
+            text,
+            f" ({suppressed} more of these)" if suppressed else "",
+            exc_info=error,
         )

@@ -42,7 +42,10 @@ class Duplicates:
     def confirmed(self, now: float) -> Iterator[tuple[str, str]]:
         """Yield each host with two processes, and the address of the older one."""
         for host_id, older in self._hosts.items():
-            if now < older.last_seen + DUPLICATE_TTL and older.last_seen >= older.since + MIN_OVERLAP_SECONDS:
+            if (
+                now < older.last_seen + DUPLICATE_TTL
+                and older.last_seen >= older.since + MIN_OVERLAP_SECONDS
+            ):
                 yield host_id, older.address
 
 
@@ -89,7 +92,14 @@ class ClockSkewTracker:
             or entry.last_seen + SKEW_TTL < now
             or (not entry.confirmed and abs(age - entry.age) > SKEW_CONFIRM_SECONDS / 2)
         ):
-            entry = _SkewedHost(claims, detail, since=now, last_seen=now, reminded_at=now - SKEW_REMINDER_INTERVAL, age=age)
+            entry = _SkewedHost(
+                claims,
+                detail,
+                since=now,
+                last_seen=now,
+                reminded_at=now - SKEW_REMINDER_INTERVAL,
+                age=age,
+            )
         if age <= 0 or now >= entry.since + SKEW_CONFIRM_SECONDS:
             entry.confirmed = True
         if len(self._hosts) >= MAX_SKEWED_HOSTS:

@@ -17,7 +17,7 @@ MIN_OFFSET_DIFFERENCE = 1.0
 class WallClock:
     """Estimates Unix time in seconds. `skew` is the tolerance for message timestamps."""
 
-    __slots__ = ("_step_votes", "_offset", "_skew")
+    __slots__ = ("_offset", "_skew", "_step_votes")
 
     def __init__(self, skew: float) -> None:
         self._skew = skew
@@ -65,7 +65,7 @@ class IssueClock:
     revert if that fails too. A lying host can therefore cause only one extra challenge.
     """
 
-    __slots__ = ("_previous_offset", "_offset")
+    __slots__ = ("_offset", "_previous_offset")
 
     def __init__(self) -> None:
         self._offset: float | None = None

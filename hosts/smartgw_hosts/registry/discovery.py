@@ -13,23 +13,23 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
-from smartgw_hosts.bus.queue import Delivery, Job
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.queue import Delivery, Job
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import Message, RejectionReason, SignedMessage
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.registry.anomalies import Duplicates, ClockSkewTracker
+from smartgw_hosts.registry.anomalies import ClockSkewTracker, Duplicates
 from smartgw_hosts.registry.loop_lag import Lag
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import (
     Action,
-    PingNats,
     HostRecord,
     Ignored,
     KnownHost,
+    PingNats,
     Remove,
     Update,
     Verify,
@@ -231,7 +231,10 @@ class Discovery:
         if description is None or not self._pool.is_new_message(claims, now, wall_ms):
             return
         age = (wall_ms - claims.time_ms) / 1000
-        if self.clock_skew.record(claims, detail, now, age=age) and len(self._probes) < MAX_CONCURRENT_PROBES:
+        if (
+            self.clock_skew.record(claims, detail, now, age=age)
+            and len(self._probes) < MAX_CONCURRENT_PROBES
+        ):
             # Ignore the verdict: the host will reject the challenge because of the skew.
             request = Verify(0, claims.host_id, description.address, description.key)
             task = asyncio.create_task(self._probe_host(request))
@@ -318,7 +321,9 @@ class Discovery:
             if before and before != record.granted and record.refused_apps:
                 self._changes.move_to_end(host_id, last=False)
         if self._flush_timer is None:
-            self._flush_timer = asyncio.get_running_loop().call_later(BATCH_DELAY_SECONDS, self._flush)
+            self._flush_timer = asyncio.get_running_loop().call_later(
+                BATCH_DELAY_SECONDS, self._flush
+            )
 
     def _flush(self) -> None:
         self._flush_timer = None
@@ -336,7 +341,9 @@ class Discovery:
             self._log(logging.ERROR, "update", "discovery: on_update failed", error=error)
             return
         if self._changes and self._flush_timer is None:
-            self._flush_timer = asyncio.get_running_loop().call_later(BATCH_PAUSE_SECONDS, self._flush)
+            self._flush_timer = asyncio.get_running_loop().call_later(
+                BATCH_PAUSE_SECONDS, self._flush
+            )
 
     def _batch(self) -> dict[str, HostRecord | None]:
         """Remove and return the changes for one routing table update."""
@@ -379,14 +386,20 @@ class Discovery:
             self._execute(self._pool.nats_answered(sent_at, self._now()))
 
     def _start_verifications(self) -> None:
-        while self._waiting and len(self._verifications) < MAX_CONCURRENT_VERIFICATIONS and self._start_timer is None:
+        while (
+            self._waiting
+            and len(self._verifications) < MAX_CONCURRENT_VERIFICATIONS
+            and self._start_timer is None
+        ):
             if not self._pool.is_ticket_valid(self._waiting[0].ticket):
                 self._waiting.popleft()  # the host left, moved or lost its enrollment while queued
                 continue
             if (wait := self._rate_limit.take(self._clock())) > 0:
                 # Round up to whole milliseconds, or an event loop that rounds down would spin.
                 wait = math.ceil(wait * 1000) / 1000
-                self._start_timer = asyncio.get_running_loop().call_later(wait, self._resume_verifications)
+                self._start_timer = asyncio.get_running_loop().call_later(
+                    wait, self._resume_verifications
+                )
                 return
             request = self._waiting.popleft()
             task = asyncio.create_task(self._verify(request))
@@ -433,7 +446,9 @@ class Discovery:
             async with asyncio.timeout(VERIFICATION_TIMEOUT):
                 return await self._prober.prove(request.host_id, request.address, request.key)
         except TimeoutError:
-            return Verdict(Proof.TIMEOUT, f"verification timed out after {VERIFICATION_TIMEOUT:g} s")
+            return Verdict(
+                Proof.TIMEOUT, f"verification timed out after {VERIFICATION_TIMEOUT:g} s"
+            )
         except Exception as error:
             self._log(
                 logging.ERROR, "prober", "discovery: verification failed unexpectedly", error=error

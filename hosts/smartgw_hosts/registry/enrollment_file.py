@@ -51,7 +51,8 @@ class EnrollmentFile:
             match = _ERROR_LOCATION.search(str(error))
             location = f" {match[0].removeprefix('at ')}" if match else ""
             self.refused = (
-                f"{self._path.name}{location} is invalid; the list loaded at {since} is still active"
+                f"{self._path.name}{location} is invalid; the list loaded at {since} is still "
+                "active"
             )
             _log.error(
                 (

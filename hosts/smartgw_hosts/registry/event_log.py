@@ -119,7 +119,9 @@ def encode(entry: Input, previous_checksum: str) -> tuple[bytes, str]:
         signed: SignedMessage = entry[3]
         subject, payload = messages.raw(signed)
         entry = (*entry[:3], subject, payload.decode())
-    body = json.dumps(entry, default=serialize.to_jsonable, ensure_ascii=False, separators=(",", ":"))
+    body = json.dumps(
+        entry, default=serialize.to_jsonable, ensure_ascii=False, separators=(",", ":")
+    )
     checksum = _checksum("" if entry[0] == "begin" else previous_checksum, body[:-1])
     return f'{body[:-1]},"{checksum}"]\n'.encode(), checksum
 
@@ -203,7 +205,8 @@ class Player:
             case "begin", (_, version, cluster, settings, dumped, _):
                 if version != FORMAT:
                     raise InvalidRecording(
-                        f"the recording has format {version}, but this version reads format {FORMAT}"
+                        f"the recording has format {version}, but this version reads format "
+                        f"{FORMAT}"
                     )
                 self.pool = Pool.load(cluster, PoolSettings(**settings), dumped)
                 return []

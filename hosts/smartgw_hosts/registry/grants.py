@@ -10,15 +10,19 @@ from typing import Any, Literal, Self
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
-    HostMessageRefused,
     Description,
+    HostMessageRefused,
     Message,
     RejectionReason,
     SignedMessage,
 )
 from smartgw_hosts.registry.clock import WallClock
 from smartgw_hosts.registry.records import HostRecord, HostState
-from smartgw_hosts.registry.serialize import description_from_json, enrollment_from_json, record_from_json
+from smartgw_hosts.registry.serialize import (
+    description_from_json,
+    enrollment_from_json,
+    record_from_json,
+)
 from smartgw_hosts.registry.timers import Timers
 
 
@@ -81,7 +85,9 @@ class Grants:
     def load(self, data: Any) -> None:
         """Restore a state from `dump`, which may have been converted to JSON."""
         enrollments, expiries = data
-        self._enrollments = {entry.host_id: entry for entry in map(enrollment_from_json, enrollments)}
+        self._enrollments = {
+            entry.host_id: entry for entry in map(enrollment_from_json, enrollments)
+        }
         self._expiries.load(expiries)
 
     def replace(self, enrollments: Iterable[Enrollment]) -> list[str]:

@@ -104,7 +104,9 @@ class HealthCheckSchedule:
         check = self._by_host.setdefault(host_id, _Check())
         if check.ticket is not None:
             return None
-        check.started = {at: when for at, when in check.started.items() if now < when + MIN_CHECK_INTERVAL}
+        check.started = {
+            at: when for at, when in check.started.items() if now < when + MIN_CHECK_INTERVAL
+        }
         last = check.started.get(address)
         if last is None and len(check.started) >= MAX_ADDRESSES_PER_INTERVAL:
             last = min(check.started.values())
@@ -138,7 +140,9 @@ class HealthCheckSchedule:
         check = self._by_host.setdefault(host_id, _Check())
         check.failures = 0
         check.passes += 1
-        self._schedule.set(host_id, now + interval * (1 - JITTER_FRACTION * spread(host_id, check.passes)))
+        self._schedule.set(
+            host_id, now + interval * (1 - JITTER_FRACTION * spread(host_id, check.passes))
+        )
 
     def record_failure(self, host_id: str, now: float) -> None:
         """Schedule the next check after a failure, with exponential backoff."""
@@ -160,7 +164,9 @@ class HealthCheckSchedule:
         check = self._by_host.setdefault(host_id, _Check())
         self._by_ticket.pop(check.ticket or 0, None)
         check.ticket = None
-        self._schedule.set(host_id, max(self._schedule.when(host_id, now), now + MIN_CHECK_INTERVAL))
+        self._schedule.set(
+            host_id, max(self._schedule.when(host_id, now), now + MIN_CHECK_INTERVAL)
+        )
 
     def take_over(self, host_id: str, other: "HealthCheckSchedule") -> None:
         """Take over a host's checks from `other`, which keeps only the time of its last check."""

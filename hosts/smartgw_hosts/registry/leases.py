@@ -6,7 +6,7 @@ NATS outage or a stall of this process renews every lease.
 
 from typing import Any
 
-from smartgw_hosts.registry.serialize import encode_time, decode_time
+from smartgw_hosts.registry.serialize import decode_time, encode_time
 from smartgw_hosts.registry.timers import Timers
 
 PING_RETRY_SECONDS = 2.0
@@ -16,7 +16,7 @@ PING_RETRY_SECONDS = 2.0
 class Leases:
     """The leases by host id. All times are monotonic seconds of this gateway (1.6)."""
 
-    __slots__ = ("_ping_sent_at", "_down_since", "_recovered_at", "_floor", "_duration", "_timers")
+    __slots__ = ("_down_since", "_duration", "_floor", "_ping_sent_at", "_recovered_at", "_timers")
 
     def __init__(self, duration: float) -> None:
         self._duration = duration

@@ -13,11 +13,11 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
     UNREADY_REASONS,
-    HostMessageRefused,
     Description,
+    HostMessageRefused,
     Message,
-    RejectionReason,
     MessageKind,
+    RejectionReason,
     SignedMessage,
 )
 from smartgw_hosts.registry.clock import WallClock
@@ -27,12 +27,12 @@ from smartgw_hosts.registry.leases import Leases
 from smartgw_hosts.registry.records import (
     TRANSITIONS,
     Action,
-    PingNats,
     Event,
     HostRecord,
     HostState,
     Ignored,
     KnownHost,
+    PingNats,
     PoolSettings,
     Remove,
     Update,
@@ -449,7 +449,11 @@ class Pool:
 
     def _may_serve(self, host: Host, now: float) -> bool:
         """Return whether a passed challenge would be enough for the host to get requests."""
-        return host.record.state is _HEALTHY or self._degraded or self._leases.is_valid(host.last_seen, now)
+        return (
+            host.record.state is _HEALTHY
+            or self._degraded
+            or self._leases.is_valid(host.last_seen, now)
+        )
 
     def _withdraw(self, host: Host, now: float) -> None:
         """Stop requests to a host that reports that its app is not ready (3.7)."""
@@ -577,7 +581,9 @@ class Pool:
 
     # Changes.
 
-    def _transition(self, host: Host, event: Event, reason: str, now: float, detail: str = "") -> None:
+    def _transition(
+        self, host: Host, event: Event, reason: str, now: float, detail: str = ""
+    ) -> None:
         """Change a host's state as TRANSITIONS defines for this event."""
         record = host.record
         state = TRANSITIONS[record.state, event]

@@ -7,7 +7,7 @@ _ROUNDING = 1e-6
 class TokenBucket:
     """Allows `rate` actions a second, and `burst` at once. Times are monotonic seconds."""
 
-    __slots__ = ("_burst", "_tokens", "_rate", "_updated_at")
+    __slots__ = ("_burst", "_rate", "_tokens", "_updated_at")
 
     def __init__(self, rate: float, burst: float) -> None:
         self._rate = rate

@@ -37,7 +37,11 @@ class DeploymentPool(AppPool):
     @property
     def ready(self) -> bool:
         # The servers behind a template are unknown until they are called, so any of them may be up.
-        return self.up or ANY_DEPLOYMENT in self._servers or any(pool.up for pool in self._pools.values())
+        return (
+            self.up
+            or ANY_DEPLOYMENT in self._servers
+            or any(pool.up for pool in self._pools.values())
+        )
 
     async def watch(self) -> None:
         self.fails_fast = True

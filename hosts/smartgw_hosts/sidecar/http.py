@@ -233,7 +233,11 @@ class HttpConnection(SidecarConnection):
             self.deadline = time.monotonic() + LINGER
         buffered, self._offset = self._input[self._offset :], 0
         self._input = buffered + data
-        if self._request is None and len(self._input) <= BOUNDS.head and only_extends_line(buffered, data):
+        if (
+            self._request is None
+            and len(self._input) <= BOUNDS.head
+            and only_extends_line(buffered, data)
+        ):
             return
         self._update_deadline()
         if self._scheduled is None:
@@ -315,12 +319,16 @@ class HttpConnection(SidecarConnection):
         self._body = body_parser(request.length)
         self._reading = Reading.CHALLENGE if is_challenge else Reading.BODY
         self._writing = Writing.PENDING
-        self._close_after = self._registry.stopping or not request.keep_alive or request.version == HTTP_10
+        self._close_after = (
+            self._registry.stopping or not request.keep_alive or request.version == HTTP_10
+        )
         if is_challenge:
             self._body_progress()
             return self._request is not None
         if self._registry.guard is not None:
-            self._verdict = self._registry.guard.check_request(request.method.decode(), iter_headers(raw))
+            self._verdict = self._registry.guard.check_request(
+                request.method.decode(), iter_headers(raw)
+            )
         if isinstance(self._verdict, NotOwner):
             self._send_local_reply(421, self._verdict.body, b": ".join(self._verdict.header))
             return False
@@ -466,7 +474,12 @@ class HttpConnection(SidecarConnection):
             return
         self.upgraded = True
         app.become_relay()
-        join(self.transport, app.transport, lambda: self._registry.lost(self), self._refresh_tunnel_deadline)
+        join(
+            self.transport,
+            app.transport,
+            lambda: self._registry.lost(self),
+            self._refresh_tunnel_deadline,
+        )
         self._refresh_tunnel_deadline()
         if not self._app_full:
             self.transport.resume_reading()
@@ -491,7 +504,9 @@ class HttpConnection(SidecarConnection):
                 self.transport.close()
             return
         else:
-            self._send_local_reply(502, error_body(502, error, detail), *error_headers(error, sent=sent))
+            self._send_local_reply(
+                502, error_body(502, error, detail), *error_headers(error, sent=sent)
+            )
         self._advance()
 
     def _send_local_reply(self, status: int, body: bytes, *lines: bytes) -> None:

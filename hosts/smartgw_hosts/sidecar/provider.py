@@ -29,7 +29,14 @@ RELOAD_SECONDS: Final = 1.0
 _MAX_VALUE_BYTES: Final = 8_192
 _VALUE: Final = re.compile(rb"[ -~]+")
 _FRAMING: Final = (b"host", b"content-length", b"transfer-encoding", b"connection", b"upgrade")
-_PRIVATE_PREFIXES: Final = (b"x-smartgw-", b"x-forwarded-", b"forwarded", b"x-real-ip", b"via", b"cookie")
+_PRIVATE_PREFIXES: Final = (
+    b"x-smartgw-",
+    b"x-forwarded-",
+    b"forwarded",
+    b"x-real-ip",
+    b"via",
+    b"cookie",
+)
 """Prefixes of headers that reveal information about the platform and its callers."""
 _PARENT_SEGMENT: Final = re.compile(
     rb"(/|\\|%2f|%5c)(?:\.|%2e){2}(?=[/\\;#]|%2f|%5c|%3b|%00|\Z)", re.IGNORECASE
@@ -92,7 +99,9 @@ class HeaderFile:
             raise ValueError(f"{label} cannot be read ({error.strerror})") from None
         value = content.strip()
         if len(content) > _MAX_VALUE_BYTES or not _VALUE.fullmatch(value):
-            raise ValueError(f"{label} must contain one line of ASCII, at most {_MAX_VALUE_BYTES} bytes")
+            raise ValueError(
+                f"{label} must contain one line of ASCII, at most {_MAX_VALUE_BYTES} bytes"
+            )
         if self.name.lower() == b"authorization" and b" " not in value:
             value = b"Bearer " + value
         return b"%b: %b" % (self.name, value)

@@ -25,8 +25,8 @@ from smartgw_hosts.sidecar.raw import RawConnection
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     UPGRADED_TIMEOUT,
-    check_shutdown_timeout,
     cancel_and_wait,
+    check_shutdown_timeout,
     wait_at_most,
 )
 from smartgw_hosts.write_guard import WriteGuard
@@ -107,7 +107,9 @@ class ConnectionSlots(Generic[T]):
     def _eviction_candidate(self) -> T | None:
         """Return an idle connection from the address with the most proven connections."""
         busiest = max(self._gateways, key=self._gateways.__getitem__, default=None)
-        candidates = (connection for connection, address in self._proven.items() if address == busiest)
+        candidates = (
+            connection for connection, address in self._proven.items() if address == busiest
+        )
         return next(filter(self._is_idle, candidates), None)
 
 

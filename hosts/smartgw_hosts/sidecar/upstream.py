@@ -17,7 +17,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
-from smartgw_hosts.guard import OWNER_UNKNOWN_HEADER, OWNER_HEADER, SAFE_METHODS
+from smartgw_hosts.guard import OWNER_HEADER, OWNER_UNKNOWN_HEADER, SAFE_METHODS
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
@@ -186,7 +186,9 @@ UNTRUSTED_CERTIFICATE_FIX: Final = (
 _log = logging.getLogger(__name__)
 _P = TypeVar("_P", bound=asyncio.Protocol)
 
-_DROPPED = frozenset((b"keep-alive", b"proxy-connection", OWNER_HEADER, OWNER_UNKNOWN_HEADER[0], LOCAL_REPLY_HEADER))
+_DROPPED = frozenset(
+    (b"keep-alive", b"proxy-connection", OWNER_HEADER, OWNER_UNKNOWN_HEADER[0], LOCAL_REPLY_HEADER)
+)
 _READS = frozenset(method.encode() for method in SAFE_METHODS)
 # Local resource exhaustion errors, which say nothing about the app's health.
 _LOCAL_ERRNOS = frozenset(
@@ -305,7 +307,9 @@ class AppConnection(asyncio.Protocol):
         provider = self._pool.provider
         self._salt = range(0) if provider is None else provider.omitted_salt(request)
         self._body_sent = 0
-        self.transport.write(head if provider is None else provider.rewrite_request(head, time.monotonic()))
+        self.transport.write(
+            head if provider is None else provider.rewrite_request(head, time.monotonic())
+        )
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
@@ -366,7 +370,9 @@ class AppConnection(asyncio.Protocol):
         heads = 0
         try:
             while self._input and self._client is not None and not self.reusable:
-                if heads == MAX_HEADS_PER_ITERATION or (self._body is not None and not self._read_body()):
+                if heads == MAX_HEADS_PER_ITERATION or (
+                    self._body is not None and not self._read_body()
+                ):
                     self._read_scheduled = True
                     self.hold(self._paused)
                     asyncio.get_running_loop().call_soon(self._resume_read)
@@ -668,7 +674,10 @@ class AppPool:
             await self._watch_health()
         factor = 1 if self.tls is None else REMOTE_PROBE_FACTOR
         while True:
-            if not self.up or time.monotonic() - self._connected_at >= factor * CONNECT_PROBE_INTERVAL:
+            if (
+                not self.up
+                or time.monotonic() - self._connected_at >= factor * CONNECT_PROBE_INTERVAL
+            ):
                 with contextlib.suppress(OSError):
                     await (self._probe_http2() if self._http2 else self._probe())
                 self.first_result.set()

@@ -26,16 +26,16 @@ from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     UPGRADED_TIMEOUT,
-    check_shutdown_timeout,
     cancel_and_wait,
+    check_shutdown_timeout,
     wait_at_most,
 )
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayDialer, TunnelRefused
+from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.http2_app import Http2AppPool
-from smartgw_hosts.tunnel.opening import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.pins import PinnedKeys, state_directory
-from smartgw_hosts.tunnel.places import MAX_MISSED_DIALS, TunnelPlan
+from smartgw_hosts.tunnel.replicas import MAX_MISSED_DIALS, TunnelPlan
 from smartgw_hosts.tunnel.windows import WindowBudget
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -249,7 +249,9 @@ class TunnelAgent:
             self.guard.start()
         # Wait so that the first handshake reports the app's actual state.
         await wait_at_most(self._app.first_result, FIRST_CHECK_TIMEOUT)
-        self._tasks.append(asyncio.create_task(self._maintain_tunnels(), name="smartgw-host-tunnels"))
+        self._tasks.append(
+            asyncio.create_task(self._maintain_tunnels(), name="smartgw-host-tunnels")
+        )
         return self
 
     async def __aexit__(

@@ -32,11 +32,16 @@ from smartgw_hosts.sidecar.upstream import (
     AppPool,
     forwardable_trailers,
 )
-from smartgw_hosts.tunnel.fields import SWITCHED_HEADER, is_valid_upgrade, header_pairs, request_head
+from smartgw_hosts.tunnel.headers import (
+    SWITCHED_HEADER,
+    header_pairs,
+    is_valid_upgrade,
+    request_head,
+)
 from smartgw_hosts.tunnel.http2_app import AppStream, Http2AppPool
-from smartgw_hosts.tunnel.places import (
-    PATH,
+from smartgw_hosts.tunnel.replicas import (
     MAX_REPLICA_LIST_BYTES,
+    PATH,
     read_cluster_keys,
     read_replicas,
     read_search,
@@ -74,7 +79,10 @@ class TunnelOwner(Protocol):
     windows: WindowBudget
 
     def on_replicas_listed(
-        self, tunnel: "TunnelConnection", replicas: Mapping[str, str | None], search: list[str] | None
+        self,
+        tunnel: "TunnelConnection",
+        replicas: Mapping[str, str | None],
+        search: list[str] | None,
     ) -> None:
         """Handle the replica list and search URLs sent by a gateway."""
 
@@ -168,7 +176,9 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         stream = self._streams[number] = TunneledRequest(self, self._h2, number, self._owner)
         stream.begin(headers, done)
 
-    def on_replicas_listed(self, replicas: Mapping[str, str | None], search: list[str] | None) -> None:
+    def on_replicas_listed(
+        self, replicas: Mapping[str, str | None], search: list[str] | None
+    ) -> None:
         """Pass the gateway's replica list to the owner."""
         self._owner.on_replicas_listed(self, replicas, search)
 
@@ -180,22 +190,22 @@ class TunneledRequest:
     """
 
     __slots__ = (
-        "_responding",
         "_app",
-        "_control_body",
+        "_app_head",
         "_blocked",
         "_connecting",
+        "_control_body",
         "_done",
         "_h2",
         "_key",
         "_owner",
+        "_owner_unknown",
         "_pending",
         "_relay",
         "_request",
-        "_app_head",
+        "_responding",
         "_trailers",
         "_tunnel",
-        "_owner_unknown",
         "_window",
         "held",
         "number",
@@ -286,7 +296,9 @@ class TunneledRequest:
         self._tunnel.consume(self, len(payload))
         if done:
             self.take_end([])
-        elif self._window.record_received(len(payload), paused=self.paused, now=self._tunnel.loop.time()):
+        elif self._window.record_received(
+            len(payload), paused=self.paused, now=self._tunnel.loop.time()
+        ):
             self._h2.set_local_window_size(self._window.size, stream_id=self.number)
 
     def take_end(self, trailers: list[bytes]) -> None:
@@ -462,7 +474,9 @@ class TunneledRequest:
         if self._responding:
             self.reset()
         else:
-            self._send_local_reply(502, error_body(502, error, detail), *error_headers(error, sent=sent))
+            self._send_local_reply(
+                502, error_body(502, error, detail), *error_headers(error, sent=sent)
+            )
 
     def on_refused(self) -> None:
         """Pass the app's refusal on, so that the gateway retries and does not blame the host."""

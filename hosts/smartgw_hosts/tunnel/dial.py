@@ -20,16 +20,16 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tunnel.fields import header_pairs
-from smartgw_hosts.tunnel.opening import (
+from smartgw_hosts.tunnel.handshake import (
     APP_URL_HEADER,
+    HANDSHAKE_FIXES,
     PATH,
     PROTOCOL,
-    HANDSHAKE_FIXES,
     Greeting,
     HandshakeReason,
     read_greeting,
 )
+from smartgw_hosts.tunnel.headers import header_pairs
 from smartgw_hosts.tunnel.pins import PinnedKeys
 
 _BOUNDS: Final = Bounds(head=16_384)
@@ -109,7 +109,9 @@ class GatewayConnection(asyncio.Protocol):
                 self.app_url = value.decode()
         return self.transport, self._data
 
-    async def send_request(self, request: bytes, *, bodiless: bool = False) -> tuple[ResponseHead, bytes]:
+    async def send_request(
+        self, request: bytes, *, bodiless: bool = False
+    ) -> tuple[ResponseHead, bytes]:
         """Send a request and return the response. Raises OSError.
 
         Set `bodiless` if a 200 response has no body, as with CONNECT.
@@ -216,7 +218,9 @@ def _proxy_for(url: Address) -> _ForwardProxy | None:
     return _ForwardProxy(parts.hostname, parts.port or 80, credentials)
 
 
-async def _connect_through_proxy(connection: GatewayConnection, url: Address, proxy: _ForwardProxy) -> None:
+async def _connect_through_proxy(
+    connection: GatewayConnection, url: Address, proxy: _ForwardProxy
+) -> None:
     """Have a forward proxy connect to the gateway (RFC 9110 9.3.6)."""
     target = url.authority.encode()
     head = b"CONNECT %b HTTP/1.1\r\nHost: %b\r\n%b\r\n" % (target, target, proxy.credentials)

@@ -118,7 +118,9 @@ class AppSession(Http2ClientSession["AppStream"]):
         """Do nothing: the connection ends, and the next request opens another."""
 
     def _apply_settings(self) -> None:
-        self._max_streams = min(_MAX_STREAMS, self._h2.remote_settings[ngh2.Setting.MAX_CONCURRENT_STREAMS])
+        self._max_streams = min(
+            _MAX_STREAMS, self._h2.remote_settings[ngh2.Setting.MAX_CONCURRENT_STREAMS]
+        )
         if not self.settled.done():
             self.settled.set_result(None)
 
@@ -242,4 +244,6 @@ class AppStream:
 
 def _forwardable(headers: Pairs) -> Pairs:
     """Remove the headers that only gateways and sidecars may send."""
-    return tuple(pair for pair in headers if pair[0][:1] == b":" or SIDECAR_HEADERS[pair[0]] != DROP)
+    return tuple(
+        pair for pair in headers if pair[0][:1] == b":" or SIDECAR_HEADERS[pair[0]] != DROP
+    )

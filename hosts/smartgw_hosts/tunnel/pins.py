@@ -13,7 +13,7 @@ from typing import Final
 
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tunnel.opening import MAX_PINS, parse_keys
+from smartgw_hosts.tunnel.handshake import MAX_PINS, parse_keys
 
 _MAX_RETIRED: Final = 64
 
@@ -144,7 +144,9 @@ class PinnedKeys:
                 "`smartgw cluster-keys` on a gateway shows that key, restart this host with that "
                 "key as --pin, or with a new join string"
             )
-        raise OSError(f"the server does not prove the pinned key {_format_keys(self.keys)}: {cause}")
+        raise OSError(
+            f"the server does not prove the pinned key {_format_keys(self.keys)}: {cause}"
+        )
 
 
 def _format_keys(keys: Iterable[PublicKey]) -> str:

@@ -41,9 +41,11 @@ class GrowingWindow:
     One `holder`, such as a tenant, can never use more of the budget than remains for others.
     """
 
-    __slots__ = ("_budget", "_initial_size", "_holder", "_received", "_since", "size")
+    __slots__ = ("_budget", "_holder", "_initial_size", "_received", "_since", "size")
 
-    def __init__(self, windows: WindowBudget, holder: str = "", initial_size: int = INITIAL_WINDOW_BYTES) -> None:
+    def __init__(
+        self, windows: WindowBudget, holder: str = "", initial_size: int = INITIAL_WINDOW_BYTES
+    ) -> None:
         self._budget = windows
         self._holder = holder
         self._initial_size = initial_size

@@ -130,7 +130,9 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
         raise CompileError("mypy or setuptools is missing; run: pip install mypy setuptools")
     with ScratchFolder() as scratch:
         work_dir = scratch.path
-        _run([sys.executable, "-c", _MYPYC_SCRIPT, native.LIBRARY, *_copy_source(work_dir)], work_dir)
+        _run(
+            [sys.executable, "-c", _MYPYC_SCRIPT, native.LIBRARY, *_copy_source(work_dir)], work_dir
+        )
         options, sources, stubs = json.loads((work_dir / "made.json").read_text())
         cc = [*_cc(), *_python_options(), *options, "-pipe", *_OPTIONS, *_skipped_passes()]
         # Precompile the header that every unit includes; parsing it would take 25% of gcc's time.
@@ -145,14 +147,19 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
             jobs.append([*cc, source, *_link_options(out / library)])
         _run_all(jobs, work_dir, show)
         objects = [f"{unit}.o" for unit in units]
-        _run([*_cc(), *_env_args("CFLAGS"), *objects, *_link_options(out / native.CODE_FILE)], work_dir)
+        _run(
+            [*_cc(), *_env_args("CFLAGS"), *objects, *_link_options(out / native.CODE_FILE)],
+            work_dir,
+        )
 
 
 def _write_units(work_dir: Path, sources: Iterable[str]) -> list[str]:
     """Merge C files into units of about `_UNIT_BYTES`, and return their names without `.c`."""
     units = [""]
     for source in sources:
-        text = _GLUE_FUNCTIONS.sub('__attribute__((optimize("O0"))) ', (work_dir / source).read_text())
+        text = _GLUE_FUNCTIONS.sub(
+            '__attribute__((optimize("O0"))) ', (work_dir / source).read_text()
+        )
         if units[-1] and len(units[-1]) + len(text) > _UNIT_BYTES:
             units.append("")
         units[-1] += text
@@ -188,7 +195,9 @@ def _run_all(jobs: Sequence[list[str]], work_dir: Path, show: Callable[[str], No
 def _run(command: list[str], work_dir: Path) -> None:
     # mypyc emits some code in set iteration order, so fix the hash seed for reproducibility.
     env = os.environ | {"PYTHONHASHSEED": "0"}
-    result = subprocess.run(command, cwd=work_dir, env=env, capture_output=True, text=True, check=False)
+    result = subprocess.run(
+        command, cwd=work_dir, env=env, capture_output=True, text=True, check=False
+    )
     if result.returncode:
         raise CompileError("compilation failed:\n" + (result.stdout + result.stderr)[-4000:])
 

@@ -85,7 +85,9 @@ def activated_sockets(env: MutableMapping[str, str], pid: int) -> list[Listening
         sock.set_inheritable(False)
         inet = sock.family in (socket.AF_INET, socket.AF_INET6)
         if not inet or sock.type != socket.SOCK_STREAM:
-            raise SocketActivationError(0, f"file descriptor {_FIRST_FD + index} is not a TCP socket")
+            raise SocketActivationError(
+                0, f"file descriptor {_FIRST_FD + index} is not a TCP socket"
+            )
         sock.setblocking(False)
         name = names[index] if index < len(names) else HTTP
         name = name if name in (INTERNAL, LINKS, EDGE, TRUSTED, HTTPS) else HTTP
@@ -141,7 +143,13 @@ def acquire(
         tuple(by_name[name]) for name in (HTTP, HTTPS, LINKS, EDGE, TRUSTED)
     )
     acquired = Listeners(
-        http, https, links, internal=by_name[INTERNAL][0], dns=tuple(dns), edge=edge, trusted=trusted
+        http,
+        https,
+        links,
+        internal=by_name[INTERNAL][0],
+        dns=tuple(dns),
+        edge=edge,
+        trusted=trusted,
     )
     for listener in acquired.public:
         # Accepted connections inherit this option. Without it, the kernel buffers megabytes for a

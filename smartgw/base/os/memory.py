@@ -157,7 +157,9 @@ def resident() -> int:
 def limit() -> int | None:
     """Return the resident size at which the process would run out of memory, or None."""
     limits = []
-    virtual, resident_bytes, _, _, _, data, _ = (count * resource.getpagesize() for count in _pages())
+    virtual, resident_bytes, _, _, _, data, _ = (
+        count * resource.getpagesize() for count in _pages()
+    )
     for kind, mapped in ((resource.RLIMIT_AS, virtual), (resource.RLIMIT_DATA, data)):
         # These limits also count untouched mappings, such as stacks, libraries and reservations.
         value = resource.getrlimit(kind)[0]

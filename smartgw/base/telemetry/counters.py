@@ -14,7 +14,7 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.labels import TokenFault, TokenKind, TunnelEnd
 from smartgw_hosts.protocol.challenge import Proof
-from smartgw_hosts.tunnel.opening import HandshakeReason
+from smartgw_hosts.tunnel.handshake import HandshakeReason
 
 # Bucket bounds in seconds. They start below a millisecond to show the gateway's own overhead, and
 # end at the default timeout.

@@ -52,7 +52,9 @@ class FailedRequestLog:
     def add(self, requests: Iterable[FailedRequest]) -> None:
         """Add requests, oldest first."""
         for request in requests:
-            self._kinds.setdefault(request.kind, deque(maxlen=MAX_REQUESTS_PER_KIND)).append(request)
+            self._kinds.setdefault(request.kind, deque(maxlen=MAX_REQUESTS_PER_KIND)).append(
+                request
+            )
 
     def find(
         self, limit: int, *, request_id: str = "", app_id: str = "", host_id: str = ""
@@ -68,7 +70,11 @@ class FailedRequestLog:
                 ):
                     yield request
 
-        matches = (request for requests in self._kinds.values() for request in islice(matching(reversed(requests)), limit))
+        matches = (
+            request
+            for requests in self._kinds.values()
+            for request in islice(matching(reversed(requests)), limit)
+        )
         return heapq.nlargest(limit, matches, key=lambda request: request.started)
 
     def last_cause(self, kind: str, app_id: str) -> str:

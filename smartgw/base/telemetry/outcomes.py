@@ -106,7 +106,9 @@ _REASONS: Final = {
     ),
     RequestOutcome.SERVED: (Reason.HTTPS_REQUIRED,),
 }
-OUTCOME_BY_REASON: Final = {reason: outcome for outcome, reasons in _REASONS.items() for reason in reasons}
+OUTCOME_BY_REASON: Final = {
+    reason: outcome for outcome, reasons in _REASONS.items() for reason in reasons
+}
 """Maps the reason of a gateway error to the request's outcome."""
 
 

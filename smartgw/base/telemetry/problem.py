@@ -177,4 +177,6 @@ def render_finding(finding: Finding, gateway: Subject) -> Problem:
 def _format_text(text: str, facts: Mapping[str, object]) -> str:
     """Format a text and escape control characters, because facts may quote untrusted input."""
     formatted = text.format_map(facts)
-    return formatted if formatted.isprintable() else formatted.encode("unicode_escape").decode("ascii")
+    return (
+        formatted if formatted.isprintable() else formatted.encode("unicode_escape").decode("ascii")
+    )

@@ -36,7 +36,9 @@ class Trace:
     def with_traceparent(self, request: RequestHead) -> RequestHead:
         """Return the request with a traceparent header that refers to the current attempt."""
         span = self._id(len(self.attempts))
-        lines = [line for line in request.lines if line[: len(_HEADER_PREFIX)].lower() != _HEADER_PREFIX]
+        lines = [
+            line for line in request.lines if line[: len(_HEADER_PREFIX)].lower() != _HEADER_PREFIX
+        ]
         lines.append(f"traceparent: 00-{self.trace_id}-{span}-01".encode())
         return request.copy(request.method, request.target, request.authority, lines)
 

@@ -95,7 +95,9 @@ class TrafficCounts:
     upstreams: dict[tuple[str, str, str], int] = field(default_factory=dict)
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     models: dict[ModelLabels, ModelHistograms] = field(default_factory=dict)
-    failed_requests: deque[FailedRequest] = field(default_factory=lambda: deque(maxlen=MAX_FAILED_REQUESTS))
+    failed_requests: deque[FailedRequest] = field(
+        default_factory=lambda: deque(maxlen=MAX_FAILED_REQUESTS)
+    )
     sections: dict[str, int] = field(default_factory=dict)
     variants: dict[VariantKey, list[int]] = field(default_factory=dict)
     tenants: dict[str, str] = field(default_factory=dict)

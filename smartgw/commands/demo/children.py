@@ -167,11 +167,15 @@ def wait_for(
             logs = "\n".join(
                 f"{child.log}:\n{tail(child.log) or '    (empty)'}" for child in children
             )
-            raise ChildFailed(f"timed out after {seconds:g} s waiting for {description}; logs:\n{logs}")
+            raise ChildFailed(
+                f"timed out after {seconds:g} s waiting for {description}; logs:\n{logs}"
+            )
         time.sleep(0.02)
 
 
-def stop_children(children: Sequence[Child], force: Callable[[], bool], grace: float = GRACE_SECONDS) -> None:
+def stop_children(
+    children: Sequence[Child], force: Callable[[], bool], grace: float = GRACE_SECONDS
+) -> None:
     """Send SIGTERM to all children, then SIGKILL after `grace` seconds or once `force()`
     is true.
     """

@@ -373,7 +373,10 @@ class ClusterLayout:
             "jwks_file": str(issuer_keys(self.folder)),
             "roles": ["service", "session"],
         }
-        site = {kind: str(self.folder / f"site.{extension}") for kind, extension in _SITE_FILE_EXTENSIONS.items()}
+        site = {
+            kind: str(self.folder / f"site.{extension}")
+            for kind, extension in _SITE_FILE_EXTENSIONS.items()
+        }
         tables = [f"\n[{name}]\n{toml(values)}" for name, values in sections.items()]
         tables.append(f"\n[[auth.issuer]]\n{toml(issuer)}")
         tables.append(f"\n[[certs.files]]\n{toml(site)}")

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.os.scratch import write_private
-from smartgw.cli.client import ApiEndpoint, send_api_request, response_body
+from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
 from smartgw.cli.errors import CommandError
 from smartgw.commands.demo.cluster import BASE_DOMAIN
 
@@ -178,7 +178,9 @@ def _app_slow(demo: RunningDemo) -> Iterator[None]:
 
     with contextlib.ExitStack() as stack:
         for number in range(8):
-            stack.enter_context(_background_requests(demo, f"127.0.1.{number + 1}", 5.0, demo.owner))
+            stack.enter_context(
+                _background_requests(demo, f"127.0.1.{number + 1}", 5.0, demo.owner)
+            )
         stack.enter_context(_in_background(slow_down))
         yield
 
@@ -223,7 +225,9 @@ def _in_background(run: Callable[[threading.Event], None]) -> Iterator[None]:
 
 
 @contextmanager
-def _replace_temporarily(path: Path, text: str, after: Callable[[], None] = lambda: None) -> Iterator[None]:
+def _replace_temporarily(
+    path: Path, text: str, after: Callable[[], None] = lambda: None
+) -> Iterator[None]:
     """Temporarily replace a file's content, calling `after` after the change and the restore."""
     before = path.read_text()
     write_private(path, text)
@@ -240,9 +244,7 @@ def _certificate_expiring(demo: RunningDemo) -> Iterator[None]:
     """Replace the certificate with one that expires in 9 days."""
     from smartgw_certs.local import LEAF_LIFETIME, load_local_ca
 
-    ca = load_local_ca(
-        (demo.folder / "ca.pem").read_bytes(), (demo.folder / "ca.key").read_bytes()
-    )
+    ca = load_local_ca((demo.folder / "ca.pem").read_bytes(), (demo.folder / "ca.key").read_bytes())
     signed_at = time.time() - LEAF_LIFETIME.total_seconds() + 9.5 * _DAY
     chain, key = ca.sign([BASE_DOMAIN, f"*.{BASE_DOMAIN}"], signed_at)
     with (
@@ -324,7 +326,8 @@ def inject_fault(fault: str, folder: Path, dir_option: str) -> int:
         signal.signal(number, lambda *_: stopped.set())
     with FAULTS[fault](RunningDemo(folder, info)):
         print(
-            f"Injected {fault}. Check: smartgw status{dir_option}. Press Ctrl-C to undo it.", flush=True
+            f"Injected {fault}. Check: smartgw status{dir_option}. Press Ctrl-C to undo it.",
+            flush=True,
         )
         stopped.wait()
     print("repaired", flush=True)

@@ -11,7 +11,9 @@ DemoInfo = Mapping[str, Any]
 Lines = list[tuple[str, str]]
 
 
-def introduction(info: DemoInfo, folder: Path, pid: int, command: str, dir_option: str) -> Iterator[str]:
+def introduction(
+    info: DemoInfo, folder: Path, pid: int, command: str, dir_option: str
+) -> Iterator[str]:
     """Yield the lines of the welcome screen.
 
     Args:
@@ -46,7 +48,10 @@ def _first_steps(info: DemoInfo, command: str, dir_option: str) -> Lines:
     entry_cluster = next((cluster for cluster in info["clusters"] if cluster is not owner), owner)
     return [
         (f"curl {_origin(app['hostname'], first)}/echo", "the request"),
-        (f"curl -X POST {_origin(app['hostname'], entry_cluster)}/counter", f"goes to {owner['id']}"),
+        (
+            f"curl -X POST {_origin(app['hostname'], entry_cluster)}/counter",
+            f"goes to {owner['id']}",
+        ),
         (f"{command} page{dir_option}", "status page"),
         (f"{command} explain {app['hostname']}{dir_option}", "how it is routed"),
         (f"{command} apps suspend {app['app_id']}{dir_option}", "undo: resume"),

@@ -26,7 +26,7 @@ from smartgw.cli import progress
 from smartgw.cli.client import ApiClient, ApiEndpoint, Unreachable, send_api_request
 from smartgw.cli.errors import CommandError
 from smartgw.cli.parser import Command, argument, int_in_range
-from smartgw.commands.demo.authority import root_certificate, write_certificates
+from smartgw.commands.demo.ca import root_certificate, write_certificates
 from smartgw.commands.demo.children import Child, ChildFailed, ProcessGuard, stop_children, wait_for
 from smartgw.commands.demo.cluster import (
     APPS,
@@ -41,8 +41,8 @@ from smartgw.commands.demo.cluster import (
     LAPTOP_APP,
     ORIGINS,
     ClusterLayout,
-    regenerate_key,
     plan,
+    regenerate_key,
     write_directory,
     write_issuer,
 )
@@ -322,17 +322,24 @@ def _register_apps(cluster: ClusterLayout, token: str) -> bool:
     gateway = ApiEndpoint(cluster.internal, token)
     app_settings = {"origins": list(ORIGINS)}
     try:
-        known = all(send_api_request(gateway, "GET", f"/api/v3/apps/{app_id}").status == 200 for app_id in APPS)
+        known = all(
+            send_api_request(gateway, "GET", f"/api/v3/apps/{app_id}").status == 200
+            for app_id in APPS
+        )
         if known and _resolves(cluster):
             return True
-        responses = [ApiClient(gateway).create(f"/api/v3/apps/{app_id}", app_settings) for app_id in APPS]
+        responses = [
+            ApiClient(gateway).create(f"/api/v3/apps/{app_id}", app_settings) for app_id in APPS
+        ]
         if all(response.status == 201 for response in responses):
             ApiClient(gateway).create("/api/v3/apps/blog/rules", BLOG_RULES)
         wildcards = {"addresses": ["127.0.0.1"]}
         wildcard_response = send_api_request(gateway, "PUT", "/api/v3/dns/app-wildcards", wildcards)
     except Unreachable:
         return False
-    return wildcard_response.status == 200 and all(response.status in (201, 412) for response in responses)
+    return wildcard_response.status == 200 and all(
+        response.status in (201, 412) for response in responses
+    )
 
 
 def _resolves(cluster: ClusterLayout) -> bool:
@@ -351,12 +358,16 @@ def _resolves(cluster: ClusterLayout) -> bool:
 
 
 def _accepts_key(cluster: ClusterLayout, key: str) -> bool:
-    return _http_get(cluster.http, f"{CHAT}.{BASE_DOMAIN}", "/v1/models", {_KEY_HEADER: key})[0] == 200
+    return (
+        _http_get(cluster.http, f"{CHAT}.{BASE_DOMAIN}", "/v1/models", {_KEY_HEADER: key})[0] == 200
+    )
 
 
 def _app_responds(cluster: ClusterLayout, app_id: str) -> bool:
     status, body = _http_get(cluster.http, f"{app_id}.{BASE_DOMAIN}", "/echo")
-    return status == 200 or any(b'"%b"' % reason in body for reason in (b"app_suspended", b"app_retired"))
+    return status == 200 or any(
+        b'"%b"' % reason in body for reason in (b"app_suspended", b"app_retired")
+    )
 
 
 def _get(address: str, hostname: str, path: str) -> bytes | None:

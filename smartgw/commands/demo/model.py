@@ -63,7 +63,9 @@ def _words(value: object) -> list[str]:
     return [word for item in value for word in _words(item)] if isinstance(value, list) else []
 
 
-def _generate_reply(call: Mapping[str, Any], prompt: object, *limit_fields: str) -> tuple[list[str], int, bool]:
+def _generate_reply(
+    call: Mapping[str, Any], prompt: object, *limit_fields: str
+) -> tuple[list[str], int, bool]:
     """Return the reply's words, the prompt's token count, and whether the reply was truncated."""
     prompt_words = _words(prompt)
     last = prompt[-1] if isinstance(prompt, list) and prompt else prompt
@@ -76,7 +78,9 @@ def _generate_reply(call: Mapping[str, Any], prompt: object, *limit_fields: str)
 
 
 def _chat(call: Mapping[str, Any]) -> ModelResponse:
-    words, prompt_tokens, truncated = _generate_reply(call, call.get("messages"), "max_completion_tokens", "max_tokens")
+    words, prompt_tokens, truncated = _generate_reply(
+        call, call.get("messages"), "max_completion_tokens", "max_tokens"
+    )
     base = {"id": "chatcmpl-demo", "created": 0, "model": call.get("model", MODEL)}
     usage = {"prompt_tokens": prompt_tokens, "completion_tokens": len(words)}
     usage["total_tokens"] = prompt_tokens + len(words)
@@ -85,13 +89,18 @@ def _chat(call: Mapping[str, Any]) -> ModelResponse:
     if call.get("tools") and call["messages"][-1].get("role") == "user":
         function = {"name": call["tools"][0]["function"]["name"], "arguments": "{}"}
         tool_call = {"index": 0, "id": "call-demo", "type": "function", "function": function}
-        message, finish = {"role": "assistant", "content": None, "tool_calls": [tool_call]}, "tool_calls"
+        message, finish = (
+            {"role": "assistant", "content": None, "tool_calls": [tool_call]},
+            "tool_calls",
+        )
 
     def events() -> Iterator[bytes]:
         chunk = {**base, "object": "chat.completion.chunk"}
         deltas = [{"content": word} for word in _as_deltas(words)]
         for delta in [message] if message["content"] is None else deltas:
-            yield _event({**chunk, "choices": [{"index": 0, "delta": delta, "finish_reason": None}]})
+            yield _event(
+                {**chunk, "choices": [{"index": 0, "delta": delta, "finish_reason": None}]}
+            )
         yield _event({**chunk, "choices": [{"index": 0, "delta": {}, "finish_reason": finish}]})
         if (call.get("stream_options") or {}).get("include_usage"):
             yield _event({**chunk, "choices": [], "usage": usage})
@@ -100,7 +109,9 @@ def _chat(call: Mapping[str, Any]) -> ModelResponse:
     if call.get("stream"):
         return _stream(events())
     choice = {"index": 0, "message": message, "finish_reason": finish}
-    return _json_response({**base, "object": "chat.completion", "choices": [choice], "usage": usage})
+    return _json_response(
+        {**base, "object": "chat.completion", "choices": [choice], "usage": usage}
+    )
 
 
 def _completions(call: Mapping[str, Any]) -> ModelResponse:
@@ -150,7 +161,9 @@ def _responses(call: Mapping[str, Any]) -> ModelResponse:
     def events() -> Iterator[bytes]:
         initial_response = {**base, "status": "in_progress", "output": [], "usage": None}
         position = {"item_id": "msg-demo", "output_index": 0, "content_index": 0}
-        payloads: list[dict[str, Any]] = [{"type": "response.created", "response": initial_response}]
+        payloads: list[dict[str, Any]] = [
+            {"type": "response.created", "response": initial_response}
+        ]
         payloads += [
             {"type": "response.output_text.delta", **position, "delta": word, "logprobs": []}
             for word in _as_deltas(words)

@@ -22,12 +22,12 @@ from typing import Any
 
 from smartgw.cli.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import with_label, wrap_line, width
+from smartgw.cli.output import width, with_label, wrap_line
 from smartgw.commands.host import join
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import FIRST_CHALLENGE_SECONDS, HostAgent
-from smartgw_hosts.bus.client import NatsUnavailable
-from smartgw_hosts.bus.user_key import user_key
+from smartgw_hosts.nats_client.client import NatsUnavailable
+from smartgw_hosts.nats_client.user_key import user_key
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
@@ -65,7 +65,9 @@ class CheckResult:
 HostFactory = Callable[[], tuple[HostAgent, Sidecar]]
 
 
-async def check(args: argparse.Namespace, create_host: HostFactory, demo_host: join.DemoHost | None) -> int:
+async def check(
+    args: argparse.Namespace, create_host: HostFactory, demo_host: join.DemoHost | None
+) -> int:
     """Check a host that listens for gateway connections, and return the exit code."""
     return await print_steps(_Check(args, demo_host).steps(create_host), as_json=args.json)
 
@@ -105,7 +107,9 @@ class _Check:
         self._demo = demo_host.demo if demo_host else find_demo_with_cluster(args.cluster)
         demo_cluster = self._demo and self._demo.cluster(args.cluster)
         self._gateways: Sequence[ApiEndpoint] = (
-            [demo_cluster.gateway] if demo_cluster else [ApiEndpoint(url) for url in args.gateway or ()]
+            [demo_cluster.gateway]
+            if demo_cluster
+            else [ApiEndpoint(url) for url in args.gateway or ()]
         )
 
     async def steps(self, create_host: HostFactory) -> AsyncGenerator[CheckResult, None]:
@@ -147,7 +151,9 @@ class _Check:
             remedy = "start NATS, or check --nats, --nats-nkey and --nats-ca"
             if "authorization violation" in agent.nats.last_error.lower():
                 remedy = _authorization_fix(args.nats_nkey)
-            yield CheckResult("bus", agent.nats.last_error or f"{servers} is not responding", remedy)
+            yield CheckResult(
+                "bus", agent.nats.last_error or f"{servers} is not responding", remedy
+            )
             return
         yield CheckResult("bus", f"connected: {servers}")
         yield await self._check_announcement(agent)
@@ -233,7 +239,9 @@ class _Check:
         try:
             connection.request("POST", challenge.PATH.decode(), body)
             response = connection.getresponse()
-            return challenge.verify_response(probe, response.status, response.read(challenge.MAX_CHALLENGE_BYTES)).ok
+            return challenge.verify_response(
+                probe, response.status, response.read(challenge.MAX_CHALLENGE_BYTES)
+            ).ok
         except (OSError, http.client.HTTPException):
             return False
         finally:
@@ -256,7 +264,9 @@ class _Check:
 
     async def _can_query_hosts(self) -> bool:
         """Return whether any gateway lets us list hosts, as a demo or local gateway does."""
-        return any([await asyncio.to_thread(_can_list_hosts, gateway) for gateway in self._gateways])
+        return any(
+            [await asyncio.to_thread(_can_list_hosts, gateway) for gateway in self._gateways]
+        )
 
     async def _fetch_host(self) -> dict[str, Any] | None:
         """Return the gateway's view of this host, or None."""
@@ -305,7 +315,8 @@ class _Check:
             text = f"{owner} owns {app_name} and has no healthy host for it, so writes get 503"
             return CheckResult("owner", text, f"join that cluster: --cluster {owner}")
         text = (
-            f"{owner} owns {app_name}: its hosts handle writes, and this host is a fallback for reads"
+            f"{owner} owns {app_name}: its hosts handle writes, and this host is a fallback for "
+            "reads"
         )
         return CheckResult("owner", text)
 
@@ -345,7 +356,9 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
         return CheckResult("app", f"{to} {error}", remedy)
     except ssl.SSLError as error:
         problem = f"the TLS handshake with {to} failed ({error.reason})"
-        return CheckResult("app", problem, f"if the app does not use TLS, use http://{to.authority}")
+        return CheckResult(
+            "app", problem, f"if the app does not use TLS, use http://{to.authority}"
+        )
     except socket.gaierror as error:
         problem = f"the hostname of {to} does not resolve ({error.strerror})"
         return CheckResult("app", problem, "correct the URL, or add the hostname to DNS")

@@ -8,17 +8,25 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, ApiClient, ApiEndpoint, action, send_api_request, connect
+from smartgw.cli.client import (
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
+    ApiClient,
+    ApiEndpoint,
+    action,
+    connect,
+    send_api_request,
+)
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import abbreviate, print_error, listing, print_result
+from smartgw.cli.output import abbreviate, listing, print_error, print_result
 from smartgw.cli.parser import (
     Command,
     address,
     argument,
-    int_in_range,
+    argument_type,
     check_cluster,
     check_host,
-    argument_type,
+    int_in_range,
 )
 from smartgw.cli.suggest import did_you_mean
 from smartgw.commands.host import join
@@ -229,7 +237,9 @@ def _table(enrollments: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for item in enrollments
     ]
-    empty_message = "no host is enrolled by the API; smartgw enrollments create HOST --key KEY --app APP"
+    empty_message = (
+        "no host is enrolled by the API; smartgw enrollments create HOST --key KEY --app APP"
+    )
     return listing(("HOST", "CLUSTER", "APPS", "KEY ID", "EXPIRES"), rows, empty_message)
 
 

@@ -18,7 +18,15 @@ from typing import Any
 from urllib.parse import urlencode
 
 from smartgw.base.reserved_names import default_label
-from smartgw.cli.client import DEMO_FOLDER, ApiClient, ApiEndpoint, Unreachable, send_api_request, response_body, segment
+from smartgw.cli.client import (
+    DEMO_FOLDER,
+    ApiClient,
+    ApiEndpoint,
+    Unreachable,
+    response_body,
+    segment,
+    send_api_request,
+)
 from smartgw.cli.credentials import MAX_DEMO_FILE_BYTES, read_trusted_file
 from smartgw.cli.errors import CommandError
 from smartgw.features.apps.cli.options import WRITABLE_FIELDS
@@ -187,7 +195,8 @@ class DemoHost:
         if self.hostname is None:
             return []
         return [
-            f"http://{self.hostname}:{entry.http.rpartition(':')[2]}/" for entry in self.demo.clusters
+            f"http://{self.hostname}:{entry.http.rpartition(':')[2]}/"
+            for entry in self.demo.clusters
         ]
 
     def is_served(self, address: str) -> bool:
@@ -205,7 +214,9 @@ class DemoHost:
     def is_internal(self) -> bool:
         """Return whether the app is internal, as it is when it serves a deployment."""
         try:
-            app = send_api_request(self.cluster.gateway, "GET", f"/api/v3/apps/{segment(self.apps[0])}")
+            app = send_api_request(
+                self.cluster.gateway, "GET", f"/api/v3/apps/{segment(self.apps[0])}"
+            )
         except Unreachable:
             return False
         return app.status == 200 and bool(app.body.get("internal"))
@@ -302,7 +313,8 @@ def _register_by_folder_name(
         except _NameTaken:
             continue
     raise CommandError(
-        f"{stem} and its {MAX_NAME_CANDIDATES - 2} numbered variants are taken; choose a name with --app"
+        f"{stem} and its {MAX_NAME_CANDIDATES - 2} numbered variants are taken; choose a name "
+        "with --app"
     )
 
 

@@ -24,7 +24,7 @@ from smartgw.commands.host.check import check, find_demo_with_cluster
 from smartgw.features.hosts.tokens import read_join
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.connection import NatsAddress
+from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
@@ -91,7 +91,16 @@ last start.
 """
 
 _log = logging.getLogger("smartgw.host")
-_REPEATABLE_OPTIONS = ("app", "nats", "gateway", "tunnel", "pin", "deployment", "header-file", "upstream-key")
+_REPEATABLE_OPTIONS = (
+    "app",
+    "nats",
+    "gateway",
+    "tunnel",
+    "pin",
+    "deployment",
+    "header-file",
+    "upstream-key",
+)
 _REQUIRED_OPTIONS = ("app", "to", "cluster", "id", "key")
 _DEFAULT_NATS_URL = "nats://127.0.0.1:4222"
 _DEFAULT_LISTEN = "0.0.0.0:9000"
@@ -167,7 +176,9 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
     if (args.upstream_key or args.upstream_ca) and not https:
         args.usage_error("--upstream-key and --upstream-ca need an app with an https URL")
     # A template counts twice, because its hostname may differ from one deployment to the next.
-    servers += [read_app_address(url.replace(ANY_DEPLOYMENT, "y")) for _, url in args.deployment or ()]
+    servers += [
+        read_app_address(url.replace(ANY_DEPLOYMENT, "y")) for _, url in args.deployment or ()
+    ]
     if args.header_file and https and len({(item.scheme, item.host) for item in servers}) > 1:
         args.usage_error(
             "--header-file applies to every --deployment server, so one provider's key would reach "
@@ -240,9 +251,7 @@ async def _print_url_when_served(demo_host: join.DemoHost, address: str, *, as_j
     result = {"app_id": demo_host.apps[0], "host_id": demo_host.host_id, "urls": demo_host.urls}
     if not demo_host.urls:
         fix = f"smartgw apps set {app} --label NAME"
-        _log.warning(
-            "%s has no hostname; to assign one, run: %s", app, fix, extra={"copy": fix}
-        )
+        _log.warning("%s has no hostname; to assign one, run: %s", app, fix, extra={"copy": fix})
         return
     if await asyncio.to_thread(demo_host.is_internal):
         text = "%s is ready. It is internal, so catalogs reach it but %s returns 404"
@@ -319,7 +328,9 @@ def _fill_missing_options(args: argparse.Namespace) -> join.DemoHost | None:
     Returns:
         The demo host, or None when joining a real cluster.
     """
-    missing = [f"--{name} (or {_env_name(name)})" for name in _REQUIRED_OPTIONS if not getattr(args, name)]
+    missing = [
+        f"--{name} (or {_env_name(name)})" for name in _REQUIRED_OPTIONS if not getattr(args, name)
+    ]
     demo = _find_demo(args) if args.to and (missing or args.demo) else None
     if missing and demo is None:
         message = f"missing required options: {', '.join(missing)}"
@@ -376,7 +387,9 @@ def _find_demo(args: argparse.Namespace) -> join.Demo | None:
 
 
 def _join(args: argparse.Namespace, demo: join.Demo) -> join.DemoHost:
-    demo_host = join.join(demo, apps=args.app, cluster_id=args.cluster, host_id=args.id, key=args.key)
+    demo_host = join.join(
+        demo, apps=args.app, cluster_id=args.cluster, host_id=args.id, key=args.key
+    )
     args.app = list(demo_host.apps)
     args.cluster = demo_host.cluster.cluster_id
     args.id = demo_host.host_id
@@ -433,7 +446,9 @@ def _listener(text: str) -> Address:
 
 def _weight(text: str) -> int:
     if not text.isdigit() or int(text) not in WEIGHT_RANGE:
-        raise ValueError(f"{text[:80]!a} must be a number from {WEIGHT_RANGE[0]} to {WEIGHT_RANGE[-1]}")
+        raise ValueError(
+            f"{text[:80]!a} must be a number from {WEIGHT_RANGE[0]} to {WEIGHT_RANGE[-1]}"
+        )
     return int(text)
 
 
@@ -520,7 +535,8 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
         argument_type(_listener),
         None,
         (
-            f"address to accept gateway connections on (default: {_DEFAULT_LISTEN}, or any free port when "
+            f"address to accept gateway connections on (default: {_DEFAULT_LISTEN}, or any free "
+            "port when "
             "joining a demo)"
         ),
     ),
@@ -649,7 +665,13 @@ _OPTIONS: tuple[tuple[str, str, Callable[[str], object], str | None, str], ...] 
             f"{SHUTDOWN_TIMEOUT:g})"
         ),
     ),
-    ("region", "TEXT", argument_type(_printable_text), "", "region label, used in routes and status"),
+    (
+        "region",
+        "TEXT",
+        argument_type(_printable_text),
+        "",
+        "region label, used in routes and status",
+    ),
     (
         "app-version",
         "TEXT",

@@ -17,11 +17,17 @@ from typing import TYPE_CHECKING
 from smartgw.base.build.extras import install_command
 from smartgw.cli.errors import CommandError
 from smartgw.cli.process import cancel_on_signal
-from smartgw.commands.host.check import CheckResult, check_app, check_key, upstream_servers, print_steps
+from smartgw.commands.host.check import (
+    CheckResult,
+    check_app,
+    check_key,
+    print_steps,
+    upstream_servers,
+)
 from smartgw.commands.host.join import to_label
 from smartgw.features.hosts.tokens import JoinString
 from smartgw_hosts import keyfile
-from smartgw_hosts.tunnel.opening import HandshakeReason
+from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.tunnel.pins import state_directory
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -89,7 +95,9 @@ def _default_key(join_string: JoinString, upstream: str) -> Path:
     another port.
     """
     link = state_directory() / f"{join_string.token.partition('.')[0]}.seed"
-    fingerprint = json.dumps([join_string.cluster, sorted(join_string.apps), join_string.prefix, upstream])
+    fingerprint = json.dumps(
+        [join_string.cluster, sorted(join_string.apps), join_string.prefix, upstream]
+    )
     keyfile.make_folder(link)
     with suppress(FileExistsError):
         link.symlink_to(f"host-{hashlib.sha256(fingerprint.encode()).hexdigest()[:16]}.seed")

@@ -33,7 +33,7 @@ from smartgw.control.api.responses import ApiError, Handler, handle_errors, json
 from smartgw.control.api.wait import WriteWaiter
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.health.api import InstallationApi, HealthApi, ProblemsApi
+from smartgw.control.health.api import HealthApi, InstallationApi, ProblemsApi
 from smartgw_hosts.resolver import is_address
 
 OPENAPI_OPERATION = Operation(
@@ -101,7 +101,11 @@ class Api:
         served = [
             self._waits.wrap((operation, handler))
             for operation, handler in self.routes
-            if (internal if operation.internal else control or operation.access is not Access.SERVICE)
+            if (
+                internal
+                if operation.internal
+                else control or operation.access is not Access.SERVICE
+            )
             and self.is_served(operation, internal)
         ]
         return _with_openapi(served, self._context.features, internal=internal)

@@ -88,7 +88,9 @@ class Audit:
         """Write an audit line per record of a change. Each has `record`, `before` and `after`."""
         before = {entry["record"]: entry["before"] for entry in records}
         after = {entry["record"]: entry["after"] for entry in records}
-        line = self._report_change(caller, request_id, action, summarize_names(before), before, after)
+        line = self._report_change(
+            caller, request_id, action, summarize_names(before), before, after
+        )
         await self._wait(*({**line, **entry, "action": action} for entry in records))
 
     def event(self, action: str, fields: Mapping[str, Any]) -> None:
@@ -100,7 +102,9 @@ class Audit:
     ) -> dict[str, Any]:
         """Report a change to `on_change`, and return the fields that all its audit lines share."""
         now, author = time.time(), authorship()
-        author_fields: dict[str, Any] = {} if author is None else {"generation": author.generation, "note": author.note}
+        author_fields: dict[str, Any] = (
+            {} if author is None else {"generation": author.generation, "note": author.note}
+        )
         author_fields = {name: value for name, value in author_fields.items() if value}
         if self._on_change is not None:
             change = ReportedChange(

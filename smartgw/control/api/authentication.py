@@ -30,7 +30,7 @@ from typing import Final
 import aiohttp
 
 from smartgw.base.http_client import fetch
-from smartgw.base.jwks import MAX_JWKS_BYTES, NO_KEYS, KeySet, InvalidKeySet, parse_keys
+from smartgw.base.jwks import MAX_JWKS_BYTES, NO_KEYS, InvalidKeySet, KeySet, parse_keys
 from smartgw.base.os.scratch import write_private
 from smartgw.base.rights import ALL_RIGHTS, Right, ServiceRights
 from smartgw.base.settings.core import AuthConfig
@@ -38,7 +38,15 @@ from smartgw.base.settings.values import is_keys_url
 from smartgw.base.telemetry.problem import Finding, Severity
 from smartgw.cli.operator_proof import FILE_NAME, proof
 from smartgw.control.health.problems import ISSUER_DOWN
-from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, extract_bearer_token, peek_claims, verify_token
+from smartgw.proxy.auth.jwt import (
+    Caller,
+    Issuer,
+    Refusal,
+    Role,
+    extract_bearer_token,
+    peek_claims,
+    verify_token,
+)
 from smartgw_hosts.file_watch import FileWatch
 from smartgw_hosts.keyfile import open_nonblocking
 from smartgw_hosts.protocol.identity import Identity, decode64, encode64
@@ -217,7 +225,9 @@ class IssuerKeys:
         if self._read_task is None:
             if self._clock() < self._last_read_at + MIN_RELOAD_SECONDS:
                 return False
-            self._read_task = asyncio.create_task(self._read(), name=f"renewing keys of {self.name}")
+            self._read_task = asyncio.create_task(
+                self._read(), name=f"renewing keys of {self.name}"
+            )
         await asyncio.shield(self._read_task)
         return True
 
@@ -240,7 +250,11 @@ class IssuerKeys:
                 self._apply(await asyncio.to_thread(_read_key_file, self._file))
             else:
                 url = self._url or await self._discover_jwks_url()
-                content = url if isinstance(url, KeyLoadFailure) else await _fetch_document(url, self._resolver)
+                content = (
+                    url
+                    if isinstance(url, KeyLoadFailure)
+                    else await _fetch_document(url, self._resolver)
+                )
                 self._apply(content)
         finally:
             self._read_task = None
@@ -257,7 +271,9 @@ class IssuerKeys:
             return KeyLoadFailure(f"has an invalid discovery document: {error}")
         url = metadata.get("jwks_uri")
         if metadata.get("issuer") != self.name:
-            return KeyLoadFailure("reports a different issuer name; set `issuer` to exactly that name")
+            return KeyLoadFailure(
+                "reports a different issuer name; set `issuer` to exactly that name"
+            )
         if not isinstance(url, str) or not is_keys_url(url):
             return KeyLoadFailure("has no https jwks_uri in its discovery document")
         return url

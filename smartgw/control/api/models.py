@@ -72,7 +72,8 @@ def parse_unix_time(text: str) -> float:
 
 
 def checked_by(
-    check: Callable[[Any], object], validator_type: type[AfterValidator | BeforeValidator] = AfterValidator
+    check: Callable[[Any], object],
+    validator_type: type[AfterValidator | BeforeValidator] = AfterValidator,
 ) -> AfterValidator | BeforeValidator:
     """Wrap `check` in a pydantic validator, so that all errors in a body are reported together.
 
@@ -174,7 +175,9 @@ class ErrorBody(Model):
     )
     errors: list[ErrorDetail] | None = Field(
         default=None,
-        description=f"The first {MAX_BODY_ERRORS} validation errors, if the body has more than one.",
+        description=(
+            f"The first {MAX_BODY_ERRORS} validation errors, if the body has more than one."
+        ),
     )
     name: str | None = Field(default=None, description="The name that is already in use.")
     holder: str | None = Field(default=None, description="The app that uses the name.")

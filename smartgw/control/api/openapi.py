@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
 from smartgw.control.api.models import MAX_WAIT_SECONDS, Error, WriteAcknowledgments
-from smartgw.control.api.operations import MAX_BODY, OperationScope, Access, Operation, ResponseSpec
+from smartgw.control.api.operations import MAX_BODY, Access, Operation, OperationScope, ResponseSpec
 from smartgw.control.feature import Feature, PathParameter, Tag
 
 _JSON: Final = "application/json"
@@ -54,7 +54,9 @@ def document(
     """Return the OpenAPI document for the operations of the internal or the public listener."""
     operations = tuple(operations)
     tags = (*_TAGS, *(tag for feature in features for tag in feature.api_tags))
-    parameters = {parameter.name: parameter for feature in features for parameter in feature.path_parameters}
+    parameters = {
+        parameter.name: parameter for feature in features for parameter in feature.path_parameters
+    }
     paths: dict[str, dict[str, Any]] = {}
     for operation in operations:
         entry = _operation(operation, parameters, internal)
@@ -254,7 +256,10 @@ def _example_from_schema(schema: Mapping[str, Any], definitions: Mapping[str, An
         return _example_from_schema(schema["anyOf"][0], definitions)
     kind = schema.get("type")
     if kind == "object" and "properties" in schema:
-        return {name: _example_from_schema(field, definitions) for name, field in schema["properties"].items()}
+        return {
+            name: _example_from_schema(field, definitions)
+            for name, field in schema["properties"].items()
+        }
     if kind == "array":
         return [_example_from_schema(schema["items"], definitions)]
     placeholders: dict[Any, Any] = {"boolean": True, "integer": 1, "number": 1.0, "string": ""}

@@ -438,7 +438,9 @@ class AccessGuard:
         return challenge
 
 
-def mount(application: web.Application, bounds: Sequence[BoundOperation], guard: AccessGuard) -> None:
+def mount(
+    application: web.Application, bounds: Sequence[BoundOperation], guard: AccessGuard
+) -> None:
     """Add operations to an application, which must use the `refuse_methods` middleware."""
     for operation, operation_handler in bounds:
         handler = _handler(operation, operation_handler, guard)
@@ -473,7 +475,9 @@ def refuse_methods(bounds: Sequence[BoundOperation], guard: AccessGuard) -> Any:
     return known_methods
 
 
-def _handler(operation: Operation, operation_handler: OperationHandler, guard: AccessGuard) -> Handler:
+def _handler(
+    operation: Operation, operation_handler: OperationHandler, guard: AccessGuard
+) -> Handler:
     async def handle(request: web.Request) -> web.StreamResponse:
         caller = await guard.admit(request, operation.access, metered=operation.metered)
         quotas = guard.admission.within_quotas(request, operation, caller, internal=guard.internal)
@@ -492,7 +496,11 @@ def _handler(operation: Operation, operation_handler: OperationHandler, guard: A
             body = await _read_raw_body(operation.takes, operation.most, request, on_bytes)
         elif operation.body is not None:
             body = await _read_json_body(operation.body, request, on_bytes)
-        return to_response(await operation_handler(Call(request, caller, path, query, body, operation.required_right)))
+        return to_response(
+            await operation_handler(
+                Call(request, caller, path, query, body, operation.required_right)
+            )
+        )
 
     return handle
 
@@ -594,7 +602,9 @@ def _unknown_parameter(name: str) -> ApiError:
     return ApiError(400, "bad_parameter", f"unknown parameter {safe_name}", parameter=name[:60])
 
 
-async def _read_json_body(model: type[BaseModel], request: web.Request, on_bytes: OnBytes) -> BaseModel:
+async def _read_json_body(
+    model: type[BaseModel], request: web.Request, on_bytes: OnBytes
+) -> BaseModel:
     if request.content_type != "application/json" or request.charset not in (None, "utf-8"):
         # Prevents CSRF: any web page can send other content types without a CORS preflight.
         raise ApiError(415, "bad_content_type", "send Content-Type: application/json")
@@ -616,7 +626,9 @@ def validated(model: type[M], data: bytes) -> M:
         return model.model_validate_json(data, strict=True)
     except ValidationError as error:
         errors = error.errors(include_url=False)
-        raise BadBody(*((json_pointer(item["loc"]), _error_message(item)) for item in errors)) from None
+        raise BadBody(
+            *((json_pointer(item["loc"]), _error_message(item)) for item in errors)
+        ) from None
 
 
 async def _read_raw_body(
@@ -639,7 +651,9 @@ async def _read_limited(request: web.Request, max_bytes: int, on_bytes: OnBytes)
                 data += chunk
                 if len(data) > max_bytes:
                     raise ApiError(
-                        413, "body_too_large", f"the request body exceeds the limit of {max_bytes} bytes"
+                        413,
+                        "body_too_large",
+                        f"the request body exceeds the limit of {max_bytes} bytes",
                     )
                 on_bytes(len(chunk), len(data))
     except (ConnectionError, TimeoutError, web.RequestPayloadError):

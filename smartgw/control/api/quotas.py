@@ -14,7 +14,13 @@ from smartgw.base.client_ip import client_ip_key, identity_key
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import pluralize
 from smartgw.base.settings.core import RateLimitsConfig
-from smartgw.control.api.responses import CALLER, RATE_LIMIT_HEADERS, ApiError, Handler, ApiRateLimitHeaders
+from smartgw.control.api.responses import (
+    CALLER,
+    RATE_LIMIT_HEADERS,
+    ApiError,
+    ApiRateLimitHeaders,
+    Handler,
+)
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.budgets import METERED_PATHS, Budget, Charged, Refused
 from smartgw.proxy.limits.budgets import BudgetBalance as OfBudget
@@ -69,7 +75,9 @@ class ServiceRates:
                 400, "too_many_queries", f"too many queries in one request ({units}): {message}"
             )
         seconds = str(math.ceil(wait / SECOND))
-        return limit_headers, ApiError(429, "rate_limited", message, headers={"Retry-After": seconds})
+        return limit_headers, ApiError(
+            429, "rate_limited", message, headers={"Retry-After": seconds}
+        )
 
 
 DAY: Final = 86_400
@@ -80,7 +88,11 @@ CLIENT = web.RequestKey("client", str)
 """The client's address."""
 _CLIENT_HEADER: Final = "X-Smartgw-Client"
 _BUDGET_NAMES: Final = ("gateway", "session", "session-day")
-_BUDGET_DESCRIPTIONS: Final = ("requests from your address", "queries in your session", "queries per day")
+_BUDGET_DESCRIPTIONS: Final = (
+    "requests from your address",
+    "queries in your session",
+    "queries per day",
+)
 _HEADER_PREFIXES: Final = ("X-RateLimit", "X-RateLimit-Identity", "X-RateLimit-Identity-Quota")
 
 
@@ -153,7 +165,9 @@ class Metering:
         """
 
         @web.middleware
-        async def charge_failed_requests(request: web.Request, handler: Handler) -> web.StreamResponse:
+        async def charge_failed_requests(
+            request: web.Request, handler: Handler
+        ) -> web.StreamResponse:
             forwarded_client = None if internal else request.headers.get(_CLIENT_HEADER)
             request[CLIENT] = forwarded_client or request.remote or "unix"
             if request.rel_url.raw_path not in PATHS:
@@ -183,7 +197,12 @@ class Metering:
         session_key = identity_key(caller.issuer, caller.session_id)
         return (
             Budget((_BUDGET_NAMES[1], "", session_key), rates.dns_queries, rates.window, units),
-            Budget((_BUDGET_NAMES[2], "", session_key), rates.dns_queries_per_day, window=None, units=units),
+            Budget(
+                (_BUDGET_NAMES[2], "", session_key),
+                rates.dns_queries_per_day,
+                window=None,
+                units=units,
+            ),
         )
 
     def _charge_service(self, request: web.Request, caller: Caller, units: int) -> None:

@@ -7,7 +7,14 @@ from typing import Any, Final
 from pydantic import Field, ValidationError, create_model
 
 from smartgw.control.api.models import Error, Model
-from smartgw.control.api.operations import OperationScope, BoundOperation, Call, Operation, Reply, ResponseSpec
+from smartgw.control.api.operations import (
+    BoundOperation,
+    Call,
+    Operation,
+    OperationScope,
+    Reply,
+    ResponseSpec,
+)
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import Presence

@@ -20,11 +20,11 @@ from pydantic import BaseModel, create_model
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.models import Error, Page, StoredPage
 from smartgw.control.api.operations import (
-    OperationScope,
     Access,
     BoundOperation,
     Call,
     Operation,
+    OperationScope,
     Reply,
     ResponseSpec,
 )
@@ -32,20 +32,20 @@ from smartgw.control.api.responses import (
     ApiError,
     BadBody,
     Tags,
-    preconditions_hold,
     parameter,
+    preconditions_hold,
     rfc3339,
     tags,
     unchanged,
     unknown,
 )
 from smartgw.control.context import Context
-from smartgw.state.desired import ConfigState, Skipped, StateChange, Stored, is_newer
+from smartgw.state.config_state import ConfigState, Skipped, StateChange, Stored, is_newer
 from smartgw.state.interface import (
     ChangePlan,
     Conflict,
-    StateStore,
     NameTaken,
+    StateStore,
     StateUnavailable,
     note_unchanged,
 )
@@ -59,7 +59,9 @@ _ROWS_PER_BATCH: Final = 4
 _SLICE_SECONDS: Final = 0.000_02
 """Seconds of work before yielding to the event loop. A request may wait for six such slices."""
 T = TypeVar("T")
-_STATE_NOT_LOADED: Final = "the shared state has not been loaded yet because NATS has not been reachable"
+_STATE_NOT_LOADED: Final = (
+    "the shared state has not been loaded yet because NATS has not been reachable"
+)
 RecordSerializer = Callable[[ConfigState, Any], Mapping[str, Any]]
 """Returns the JSON of a record, without `etag` and `updated_at`."""
 PointerLookup = Callable[[str], str]
@@ -158,9 +160,7 @@ class Records:
         has_more = len(rows) > limit
         rows = rows[:limit]
         body = {
-            members: [
-                self.json(state, stored) for _, stored in rows if isinstance(stored, Stored)
-            ],
+            members: [self.json(state, stored) for _, stored in rows if isinstance(stored, Stored)],
             "next_cursor": rows[-1][0].partition(".")[2] if has_more else None,
             "age_seconds": round(store.age or 0.0, 3),
         }
@@ -174,7 +174,9 @@ class Records:
         An unreadable record is replaced, unless a newer version of the gateway wrote it.
         `pointer_of` returns the JSON pointer of a name in the request body.
         """
-        return await self.change(call, key_of(record), lambda _: record, subject, pointer_of=pointer_of)
+        return await self.change(
+            call, key_of(record), lambda _: record, subject, pointer_of=pointer_of
+        )
 
     async def change(
         self,
@@ -189,7 +191,10 @@ class Records:
 
         `make` is called again after a concurrent change. `action` is recorded in the audit log.
         """
-        match, none_match = conditional_tags(call, "If-Match"), conditional_tags(call, "If-None-Match")
+        match, none_match = (
+            conditional_tags(call, "If-Match"),
+            conditional_tags(call, "If-None-Match"),
+        )
         resynced = False
         for attempt in range(_ATTEMPTS):
             store = self._writable_store()
@@ -197,7 +202,9 @@ class Records:
             try:
                 record = self._build_record(call, make, current, subject)
                 is_unchanged = isinstance(current, Stored) and current.record == record
-                needs_resync = is_unchanged or not self._preconditions_hold(match, none_match, _readable(current))
+                needs_resync = is_unchanged or not self._preconditions_hold(
+                    match, none_match, _readable(current)
+                )
             except ApiError:
                 needs_resync = True
             if needs_resync and not resynced:
@@ -259,7 +266,8 @@ class Records:
             current = store.state.records.get(key)
             before = _readable(current)
             if not resynced and (
-                before is None or not self._preconditions_hold(match, none_match=None, current=before)
+                before is None
+                or not self._preconditions_hold(match, none_match=None, current=before)
             ):
                 resynced = await self._resync(store)
                 current = store.state.records.get(key)
@@ -292,12 +300,18 @@ class Records:
     def _allow(self, call: Call, found: Stored | Skipped | None, name: str) -> None:
         """Give tenants the same error for a missing record as for another tenant's record."""
         if not call.can_access(None):
-            if not isinstance(found, Stored) or not can_access_record(call, self._loaded_store().state, found.record):
+            if not isinstance(found, Stored) or not can_access_record(
+                call, self._loaded_store().state, found.record
+            ):
                 raise unknown(self._name, name)
             call.require_right()
 
     def _build_record(
-        self, call: Call, make: RecordBuilder, found: Stored | Skipped | None, subject: dict[str, str]
+        self,
+        call: Call,
+        make: RecordBuilder,
+        found: Stored | Skipped | None,
+        subject: dict[str, str],
     ) -> Record:
         name = next(iter(subject.values()))
         if found is not None:
@@ -336,10 +350,14 @@ class Records:
             raise not_stored(error) from None
         return True
 
-    def _preconditions_hold(self, match: Tags | None, none_match: Tags | None, current: Stored | None) -> bool:
+    def _preconditions_hold(
+        self, match: Tags | None, none_match: Tags | None, current: Stored | None
+    ) -> bool:
         return preconditions_hold(match, none_match, None if current is None else etag_of(current))
 
-    def _check_preconditions(self, match: Tags | None, none_match: Tags | None, stored: Stored | None) -> None:
+    def _check_preconditions(
+        self, match: Tags | None, none_match: Tags | None, stored: Stored | None
+    ) -> None:
         if not self._preconditions_hold(match, none_match, stored):
             current = "does not exist" if stored is None else f"is at version {etag_of(stored)}"
             message = f"precondition failed: the {self._name} {current}; read it again"
@@ -620,7 +638,9 @@ def name_taken(call: Call, state: ConfigState, error: NameTaken, pointer: str) -
     visible = error.holder is not None and can_access_record(call, state, owner)
     holder = {"holder": error.holder} if visible else {}
     extra_fields = {"name": error.name, **holder}
-    return ApiError(409, "name_taken", f"{pointer}: {error}", pointer=pointer, extra_fields=extra_fields)
+    return ApiError(
+        409, "name_taken", f"{pointer}: {error}", pointer=pointer, extra_fields=extra_fields
+    )
 
 
 def not_stored(error: StateUnavailable) -> ApiError:

@@ -72,7 +72,11 @@ class ApiError(Exception):
         self.reason = reason
         self.message = message
         self.headers = dict(headers or {})
-        self.body_fields: dict[str, object] = {"status": status, "reason": reason, "message": message}
+        self.body_fields: dict[str, object] = {
+            "status": status,
+            "reason": reason,
+            "message": message,
+        }
         if pointer is not None:
             self.body_fields["pointer"] = pointer
         if parameter is not None:
@@ -116,7 +120,10 @@ class BadBody(ApiError):
 
     def __init__(self, *faults: BodyError, limit: int = MAX_BODY_ERRORS) -> None:
         pointer, message = faults[0]
-        details = [{"pointer": location, "message": reason_text} for location, reason_text in faults[:limit]]
+        details = [
+            {"pointer": location, "message": reason_text}
+            for location, reason_text in faults[:limit]
+        ]
         super().__init__(
             400,
             "bad_body",
@@ -163,7 +170,9 @@ def unauthorized(challenge: str, *, sessions: bool = False) -> ApiError:
 async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     client_id = request.headers.get("X-Request-Id", "")
     request_id = (
-        client_id if is_request_id(client_id.encode(errors="surrogateescape")) else secrets.token_hex(16)
+        client_id
+        if is_request_id(client_id.encode(errors="surrogateescape"))
+        else secrets.token_hex(16)
     )
     request[REQUEST_ID] = request_id
     response = await catch_errors(handler(request), request, request.path)
@@ -181,7 +190,9 @@ async def catch_errors(
     except ApiError as error:
         return error.response(request_id)
     except ChangeRefused as refused:
-        refusal = ApiError(refused.status, refused.reason, str(refused), extra_fields=refused.extra_fields)
+        refusal = ApiError(
+            refused.status, refused.reason, str(refused), extra_fields=refused.extra_fields
+        )
         return refusal.response(request_id)
     except web.HTTPMethodNotAllowed as error:
         allowed = error.headers["Allow"]
@@ -265,7 +276,9 @@ def tags(headers: Sequence[str]) -> Tags | None:
     return Tags(wildcard=False, strong=frozenset(strong), weak=frozenset(weak))
 
 
-def preconditions_hold(if_match: Tags | None, if_none_match: Tags | None, current: str | None) -> bool:
+def preconditions_hold(
+    if_match: Tags | None, if_none_match: Tags | None, current: str | None
+) -> bool:
     """Return whether the preconditions allow a change.
 
     `current` is the current entity tag, without quotes. If-Match uses strong comparison (RFC 9110
@@ -286,7 +299,9 @@ def unchanged(if_none_match: Tags | None, current: str) -> bool:
 
 
 def _matches(candidates: Tags, tag: str | None) -> bool:
-    return tag is not None and (candidates.wildcard or tag in candidates.strong or tag in candidates.weak)
+    return tag is not None and (
+        candidates.wildcard or tag in candidates.strong or tag in candidates.weak
+    )
 
 
 def allow(

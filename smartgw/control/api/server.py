@@ -56,7 +56,10 @@ class ConnectionTable(Generic[T]):
         """Add a connection. Return whether it is accepted, and the connection to evict, if any."""
         holder, evicted = connection_key(address), None
         if self._per_client[holder] >= self._max_per_client:
-            evicted = next((other for other, other_holder in self._idle.items() if other_holder == holder), None)
+            evicted = next(
+                (other for other, other_holder in self._idle.items() if other_holder == holder),
+                None,
+            )
         elif len(self) >= self._max_connections:
             evicted = next(iter(self._idle), None)
         else:
@@ -115,7 +118,10 @@ class Runner(web.AppRunner):
     """
 
     def __init__(
-        self, application: web.Application, timeouts: TimeoutsConfig, max_connections: int | None = None
+        self,
+        application: web.Application,
+        timeouts: TimeoutsConfig,
+        max_connections: int | None = None,
     ) -> None:
         self._timeouts = timeouts
         self._max_connections = max_connections
@@ -159,7 +165,10 @@ class Runner(web.AppRunner):
 
 
 async def serve_on(
-    application: web.Application, sock: socket.socket, timeouts: TimeoutsConfig, max_connections: int
+    application: web.Application,
+    sock: socket.socket,
+    timeouts: TimeoutsConfig,
+    max_connections: int,
 ) -> Runner:
     """Serve an application on a bound socket. `cleanup()` stops it and leaves the socket open."""
     runner = Runner(application, timeouts, max_connections)
@@ -220,7 +229,16 @@ class _Server(web.Server):
 class _Connection(RequestHandler):
     """An API connection. `deadline` is the time of its next progress check."""
 
-    __slots__ = ("_head_started", "_last_read_at", "_last_write_at", "_active_request", "_server", "_unsent", "_socket_transport", "deadline")
+    __slots__ = (
+        "_active_request",
+        "_head_started",
+        "_last_read_at",
+        "_last_write_at",
+        "_server",
+        "_socket_transport",
+        "_unsent",
+        "deadline",
+    )
 
     _socket_transport: Transport
 

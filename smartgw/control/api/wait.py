@@ -43,7 +43,9 @@ class WriteWaiter:
         async def write(call: Call) -> Reply | web.StreamResponse:
             seconds, settings = _wait_seconds(call), self._gateway.settings
             gateway_name = f"{settings.cluster}/{settings.gateway}"
-            author = Authorship(call.service.subject, call.request_id, gateway_name, rights=call.service.rights)
+            author = Authorship(
+                call.service.subject, call.request_id, gateway_name, rights=call.service.rights
+            )
             AUTHORSHIP.set(author)
             try:
                 reply = await handler(call)
@@ -62,11 +64,19 @@ class WriteWaiter:
                     async with asyncio.timeout(ROUTING_TIMEOUT):
                         await self._gateway.data_plane.wait_applied()
                 return reply
-            answers = await self._gateway.acks.wait(generation, seconds, author.unchanged_generations, author.tenants)
+            answers = await self._gateway.acks.wait(
+                generation, seconds, author.unchanged_generations, author.tenants
+            )
             if not call.can_access(None):
-                remote = [report for report, _ in self._gateway.heartbeat.state_peers() if report.tenants]
-                visible = {report.name for report in remote if all(map(call.can_access, report.tenants))}
-                answers = answers.for_tenant(visible, others={report.name for report in remote} - visible)
+                remote = [
+                    report for report, _ in self._gateway.heartbeat.state_peers() if report.tenants
+                ]
+                visible = {
+                    report.name for report in remote if all(map(call.can_access, report.tenants))
+                }
+                answers = answers.for_tenant(
+                    visible, others={report.name for report in remote} - visible
+                )
             return _add_fields(reply, {"generation": generation, **answers.as_json()})
 
         return operation, write

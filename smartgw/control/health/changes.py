@@ -14,11 +14,11 @@ from smartgw.control.health.events import EventKind, EventLog
 from smartgw.control.health.heartbeat import (
     MAX_BYTES,
     Line,
-    UnixTime,
     Name,
     ReportModel,
-    verify_message,
+    UnixTime,
     subject_of,
+    verify_message,
 )
 from smartgw_hosts.protocol.identity import PublicKey
 
@@ -130,7 +130,9 @@ class ChangeLog:
 
     def authors(self) -> dict[int, str]:
         """Return the author of each retained shared state change, by generation."""
-        return {change.generation: change.author for _, change in self._changes if change.generation}
+        return {
+            change.generation: change.author for _, change in self._changes if change.generation
+        }
 
     def for_request(self, request_id: str) -> list[ReportedChange]:
         """Return the changes that a request made, the oldest first."""

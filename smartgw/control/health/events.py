@@ -55,7 +55,9 @@ class EventLog:
         for (kind, description), subjects in pending.items():
             # Derive the number from the clock, so that followers miss no events across a restart.
             self._last = max(self._last + 1, int(now * 1000))
-            events.append(OperatorEvent(self._last, now, kind, f"{summarize_names(subjects)}: {description}"))
+            events.append(
+                OperatorEvent(self._last, now, kind, f"{summarize_names(subjects)}: {description}")
+            )
         self._events.extend(events)
         return events
 

@@ -413,12 +413,16 @@ class ReportTable:
     def gateways(self, cluster: str) -> Iterator[Subject]:
         """Yield the known gateways of a cluster, excluding remote gateways."""
         reports = (entry.report for entry in self._reports.values() if not entry.report.tenants)
-        return (gateway_subject(cluster, entry.gateway) for entry in reports if entry.cluster == cluster)
+        return (
+            gateway_subject(cluster, entry.gateway) for entry in reports if entry.cluster == cluster
+        )
 
     def is_outdated(self, report: GatewayReport) -> bool:
         """Return whether a gateway lags behind the shared state, as reported or as observed."""
         received = self._reports.get((report.cluster, report.gateway))
-        own_problems = (entry for entry in report.problems if entry.name == report.name and entry.ended is None)
+        own_problems = (
+            entry for entry in report.problems if entry.name == report.name and entry.ended is None
+        )
         self_reported = any(entry.id == GATEWAY_OUTDATED.id for entry in own_problems)
         return self_reported or (received is not None and received.outdated)
 
@@ -458,7 +462,9 @@ class ReportTable:
                 "gateway": report.gateway,
                 "cluster": report.cluster,
                 "seconds": round(missing.seconds),
-                "left": "" if report.tenants else _redundancy_note(report.cluster, serving[report.cluster]),
+                "left": ""
+                if report.tenants
+                else _redundancy_note(report.cluster, serving[report.cluster]),
             }
             subject = gateway_subject(report.cluster, report.gateway)
             yield Finding(GATEWAY_NOT_REPORTING, facts, subject)
@@ -494,7 +500,9 @@ def merge_problems(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
     shared = []
     for group in group_by_problem(reported, lambda entry: _identity(entry[1])):
         active = [entry for entry in group if entry[1].ended is None] or group
-        first = min((entry for _, entry in active), key=lambda entry: (entry.severity.rank, entry.since))
+        first = min(
+            (entry for _, entry in active), key=lambda entry: (entry.severity.rank, entry.since)
+        )
         shared.append(SharedProblem(first, tuple(sorted(gateway for gateway, _ in active))))
     return sorted(shared, key=_order)
 

@@ -26,7 +26,7 @@ from smartgw.control.health.heartbeat import (
 from smartgw.control.health.problems import REPORTS_DENIED
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.routing.clusters.view import ClusterView
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 
 _MIN_REPLY_SECONDS: Final = 1.0
@@ -216,7 +216,9 @@ class Heartbeat:
 
     def _publish_change(self, data: bytes) -> None:
         if self.nats is not None:
-            self.nats.publish(self._subject, sign_message(change_messages.CONTEXT, data, self._identity))
+            self.nats.publish(
+                self._subject, sign_message(change_messages.CONTEXT, data, self._identity)
+            )
 
     def _publish_query(self, subject: str, payload: bytes) -> bool:
         return self.nats is not None and self.reporting and self.nats.publish(subject, payload)

@@ -47,7 +47,9 @@ class ProblemHistory:
         """All tracked problems in order of urgency, with resolved problems last."""
         return tuple(sorted(self._tracked.values(), key=lambda item: item.ended is not None))
 
-    def update(self, problems: Sequence[Problem], now: float) -> tuple[list[TrackedProblem], list[TrackedProblem]]:
+    def update(
+        self, problems: Sequence[Problem], now: float
+    ) -> tuple[list[TrackedProblem], list[TrackedProblem]]:
         """Record the current problems, and return those that started and those that ended.
 
         A problem must be present in two consecutive checks, because busy machines have many brief

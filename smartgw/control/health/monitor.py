@@ -112,7 +112,9 @@ class HealthMonitor:
     def _findings(self, now: float) -> Iterator[Finding]:
         plane = self._context.data_plane
         counters = plane.counters()
-        yield from self._capacity.findings(counters.capacity_delayed, counters.capacity_rejected, now)
+        yield from self._capacity.findings(
+            counters.capacity_delayed, counters.capacity_rejected, now
+        )
         if dropped := self._dropped.increase(plane.log_lines()[1], now):
             yield Finding(LOGS_DROPPED, {"count": dropped})
         yield from self._context.heartbeat.findings(now)

@@ -28,11 +28,11 @@ from smartgw.control.health.nats import (
     server_finding,
 )
 from smartgw.state import jetstream
-from smartgw.state.bus import create_nats_client
 from smartgw.state.jetstream import JetStreamError
+from smartgw.state.nats_connection import create_nats_client
 from smartgw.state.store import JetStreamStore
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
-from smartgw_hosts.bus.connection import NatsAddress
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.tasks import cancel_and_wait
 
 ROUND_SECONDS: Final = 1.0
@@ -123,7 +123,9 @@ class NatsMonitor:
 
     def degraded(self) -> bool:
         """Return whether NATS may be losing heartbeats although the gateway is connected."""
-        return bool(self._server_failures) or any(bucket_status.degraded for bucket_status in self._buckets.values())
+        return bool(self._server_failures) or any(
+            bucket_status.degraded for bucket_status in self._buckets.values()
+        )
 
     def status(self) -> dict[str, Any]:
         """Return the `nats` section of the status."""
@@ -175,7 +177,9 @@ class NatsMonitor:
     async def _update_probes(self, client: NatsClient) -> None:
         """Open a connection to each new address, and close those of servers that are long gone."""
         probes = self._probes.values()
-        if self._may_test_routes and any("permissions violation" in p.client.last_error for p in probes):
+        if self._may_test_routes and any(
+            "permissions violation" in p.client.last_error for p in probes
+        ):
             self._may_test_routes = False
             _log.warning(
                 "partitions between NATS servers are only detected through bucket replicas; allow "
@@ -200,7 +204,9 @@ class NatsMonitor:
             if len(self._probes) < len(client.configured) + MAX_ADVERTISED:
                 await self._add_probe(client, address, configured=False)
 
-    async def _add_probe(self, client: NatsClient, address: NatsAddress, *, configured: bool) -> None:
+    async def _add_probe(
+        self, client: NatsClient, address: NatsAddress, *, configured: bool
+    ) -> None:
         if str(address) in self._probes:
             return
         probe = _Probe(client.pinned_to(address), str(address), configured=configured)
@@ -263,13 +269,18 @@ class NatsMonitor:
             await asyncio.sleep(ROUND_SECONDS)
         while True:
             started = time.monotonic()
-            await asyncio.gather(*(self._query_bucket(client, store, name) for name in self.buckets))
+            await asyncio.gather(
+                *(self._query_bucket(client, store, name) for name in self.buckets)
+            )
             self._replica_failures = {
                 name: self._replica_failures.get(name, 0) + 1
                 for name, _ in replica_findings(self._buckets.values())
             }
             buckets = self._buckets.values()
-            settled = buckets and all(bucket_status.configured == 1 and not bucket_status.error for bucket_status in buckets)
+            settled = buckets and all(
+                bucket_status.configured == 1 and not bucket_status.error
+                for bucket_status in buckets
+            )
             interval = SINGLE_POLL_SECONDS if settled else REPLICATED_POLL_SECONDS
             await asyncio.sleep(max(ROUND_SECONDS, started + interval - time.monotonic()))
 

@@ -16,7 +16,14 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
-from smartgw.control.health.heartbeat import MAX_BYTES, Name, ReportModel, verify_message, sign_message, subject_of
+from smartgw.control.health.heartbeat import (
+    MAX_BYTES,
+    Name,
+    ReportModel,
+    sign_message,
+    subject_of,
+    verify_message,
+)
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -170,7 +177,9 @@ class GatewayQueries:
         except Exception:
             _log.exception("failed to handle the query %r from another gateway", query.operation)
             return
-        self._send(_ANSWER + query_id + (_compress(answer) or _compress(QueryAnswer(status=TOO_LARGE))))
+        self._send(
+            _ANSWER + query_id + (_compress(answer) or _compress(QueryAnswer(status=TOO_LARGE)))
+        )
 
     def _send(self, data: bytes) -> bool:
         return self._publish(self._subject, sign_message(CONTEXT, data, self._identity))

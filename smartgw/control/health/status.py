@@ -16,13 +16,15 @@ from smartgw.control.health.capacity import exhaustion_findings
 from smartgw.control.workers.embedded_valkey import CounterStore
 from smartgw.control.workers.reload import ReloadStatus
 from smartgw.control.workers.slot import WorkerSlot
-from smartgw.state.bus import bucket_findings
+from smartgw.state.nats_connection import bucket_findings
 
 
 class GatewayHealth:
     """Combines the status, findings and metrics of the core services and the features."""
 
-    def __init__(self, context: Context, counter_store: CounterStore, reloads: ReloadStatus) -> None:
+    def __init__(
+        self, context: Context, counter_store: CounterStore, reloads: ReloadStatus
+    ) -> None:
         self._context = context
         self._counter_store = counter_store
         self._reloads = reloads

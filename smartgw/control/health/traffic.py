@@ -140,7 +140,10 @@ class TrafficWatch:
         """
         while now >= self._next:
             self._next += STEP_SECONDS
-            delta = self._total[0] - self._previous_total[0], self._total[1] - self._previous_total[1]
+            delta = (
+                self._total[0] - self._previous_total[0],
+                self._total[1] - self._previous_total[1],
+            )
             self._ended.append((self._steps[-1], *delta))
             self._previous_total = self._total
             self._steps.append(TrafficCounts())
@@ -194,7 +197,9 @@ class TrafficWatch:
         for (app_id, reason), count in counts.errors.items():
             adjust_count(self._minute.setdefault(app_id, AppMinute()).errors, reason, sign * count)
         for (app_id, host_id), count in counts.unanswered.items():
-            adjust_count(self._minute.setdefault(app_id, AppMinute()).unanswered, host_id, sign * count)
+            adjust_count(
+                self._minute.setdefault(app_id, AppMinute()).unanswered, host_id, sign * count
+            )
         for app_id, _ in chain(counts.hosts, counts.refused, counts.errors, counts.unanswered):
             self._due[app_id] = None
             minute = self._minute.get(app_id)
@@ -205,7 +210,9 @@ class TrafficWatch:
         """Move a step out of the last minute and into the latency baseline."""
         self._apply(step, -1)
         for app_id, times in list(self._baseline.items()):
-            self._baseline[app_id] = {bucket: count * _BASELINE_DECAY for bucket, count in times.items()}
+            self._baseline[app_id] = {
+                bucket: count * _BASELINE_DECAY for bucket, count in times.items()
+            }
             if sum(times.values()) < 1:
                 del self._baseline[app_id]
         for (app_id, host_id), host in step.hosts.items():
@@ -249,7 +256,9 @@ class TrafficWatch:
             throttled = len(working) > (host_id in working)
             # The errors of an app's only host are those of the app, which `app_failing` reports.
             if (errors + unanswered if throttled else unanswered) >= CONSECUTIVE_FAILURES:
-                yield _failing_host_finding(app_id, host_id, errors, unanswered, throttled=throttled)
+                yield _failing_host_finding(
+                    app_id, host_id, errors, unanswered, throttled=throttled
+                )
 
     def _failure_streak(self, app_id: str, host_id: str) -> tuple[int, int]:
         """Return a host's 5xx and missing responses since the last step with a success."""
@@ -294,10 +303,16 @@ def _failing_host_finding(
 
 def _is_slow(host: HostCounts, baseline: float) -> bool:
     median = median_ms(host.times)
-    return host.requests >= MIN_REQUESTS and median >= SLOW_FACTOR * baseline and median >= baseline + SLOW_MARGIN_MS
+    return (
+        host.requests >= MIN_REQUESTS
+        and median >= SLOW_FACTOR * baseline
+        and median >= baseline + SLOW_MARGIN_MS
+    )
 
 
-def _slow_findings(app_id: str, app: AppMinute, total: HostCounts, baseline: float) -> Iterator[Finding]:
+def _slow_findings(
+    app_id: str, app: AppMinute, total: HostCounts, baseline: float
+) -> Iterator[Finding]:
     """Yield a finding if the app or one of its hosts is slow."""
     slow = [host_id for host_id, host in app.hosts.items() if host_id and _is_slow(host, baseline)]
     if not slow and not _is_slow(total, baseline):
@@ -319,7 +334,9 @@ def _slow_findings(app_id: str, app: AppMinute, total: HostCounts, baseline: flo
     yield Finding(APP_SLOW, facts, subject, requests=counts.requests, independent=single_host)
 
 
-def _rate_limited_finding(app_id: str, clients: Mapping[str, int], requests: int, limit: int) -> Finding:
+def _rate_limited_finding(
+    app_id: str, clients: Mapping[str, int], requests: int, limit: int
+) -> Finding:
     refused = sum(clients.values())
     client = max(clients, key=clients.__getitem__)
     share = round(100 * clients[client] / refused)
@@ -363,7 +380,9 @@ def _plugin_findings(
     """Yield a finding if a plugin fails for many of an app's requests."""
     for reason, (component, step) in _PLUGINS.items():
         failed = errors.get(reason, 0)
-        if failed >= FAILURE_RATE_THRESHOLD * requests and (requests >= MIN_REQUESTS or failed >= MIN_PLUGIN_FAILURES):
+        if failed >= FAILURE_RATE_THRESHOLD * requests and (
+            requests >= MIN_REQUESTS or failed >= MIN_PLUGIN_FAILURES
+        ):
             cause = cause_of(reason, app_id)
             advice = f"Last cause: {cause}. {step}" if cause else step
             facts = {"app": app_id, "what": component, "failed": failed, "requests": requests}

@@ -148,10 +148,17 @@ class TrafficHistory:
             sums = rows.sums(column, steps)
             return ((name, count) for (app, name), count in sums if apps is None or app in apps)
 
-        failure_reasons = {*extra_reasons, *(reason for reason, spec in ERROR_SPECS.items() if spec.status >= 500)}
+        failure_reasons = {
+            *extra_reasons,
+            *(reason for reason, spec in ERROR_SPECS.items() if spec.status >= 500),
+        }
         requests = sum(count for host, count in totals(self._apps, 0) if host is None)
         failed = sum(count for host, count in totals(self._apps, 1) if host is not None)
-        return requests, failed + sum(count for error_reason, count in totals(self._errors, 0) if error_reason in failure_reasons)
+        return requests, failed + sum(
+            count
+            for error_reason, count in totals(self._errors, 0)
+            if error_reason in failure_reasons
+        )
 
     def for_gateway(self) -> dict[str, Any]:
         """Return the gateway's time series, oldest first."""

@@ -10,9 +10,9 @@ from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRefusal
 from smartgw.state.buckets import BucketKind
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
-from smartgw.state.kinds import format_version_of, kind_at, kind_of, readable_formats, describe_key
+from smartgw.state.kinds import describe_key, format_version_of, kind_at, kind_of, readable_formats
 from smartgw.state.problems import BUCKET_LOST
 
 Reports = Iterable[tuple[GatewayReport, bool]]
@@ -96,8 +96,14 @@ def check_readable(state: ConfigState, change: StateChange, reports: Reports) ->
     needed: dict[tuple[str, int, tuple[str, ...]], str] = {}
     for key, record in change.items():
         if record is not None:
-            before, kind, schema_version = state.record(key), kind_of(key), format_version_of(record)
-            if schema_version > max(int(kind_at(key).baseline), 0 if before is None else format_version_of(before)):
+            before, kind, schema_version = (
+                state.record(key),
+                kind_of(key),
+                format_version_of(record),
+            )
+            if schema_version > max(
+                int(kind_at(key).baseline), 0 if before is None else format_version_of(before)
+            ):
                 needed.setdefault((kind, schema_version, state.tenants_of(record)), key)
     reporting = [report for report, current in reports if current] if needed else []
     author = authorship()
@@ -106,9 +112,22 @@ def check_readable(state: ConfigState, change: StateChange, reports: Reports) ->
         reporting = [report for report in reporting if not report.tenants]
     for (kind, schema_version, tenants), key in needed.items():
         # A remote gateway can block only its own tenants' writes.
-        recipients = (candidate for candidate in reporting if not candidate.tenants or {*candidate.tenants} & {*tenants})
-        too_old = [candidate for candidate in recipients if (candidate.reads or {}).get(kind, 0) < schema_version]
-        older = sorted({candidate.name if _may_name(rights, candidate) else "a gateway" for candidate in too_old})
+        recipients = (
+            candidate
+            for candidate in reporting
+            if not candidate.tenants or {*candidate.tenants} & {*tenants}
+        )
+        too_old = [
+            candidate
+            for candidate in recipients
+            if (candidate.reads or {}).get(kind, 0) < schema_version
+        ]
+        older = sorted(
+            {
+                candidate.name if _may_name(rights, candidate) else "a gateway"
+                for candidate in too_old
+            }
+        )
         if older:
             message = (
                 f"{', '.join(older[:10])} runs a version that is too old to read "
@@ -173,8 +192,12 @@ class AckTracker:
         applier = self._context.applier
 
         def current_results() -> AckResults:
-            affected = (pair for pair in self._heartbeat.state_peers() if pair[0].receives_tenants(tenants))
-            return collect_acks(generation, applier.active_state.generation_offset, affected, earlier)
+            affected = (
+                pair for pair in self._heartbeat.state_peers() if pair[0].receives_tenants(tenants)
+            )
+            return collect_acks(
+                generation, applier.active_state.generation_offset, affected, earlier
+            )
 
         requested = generation <= max(self._awaited, default=0)
         self._awaited.append(generation)

@@ -18,17 +18,17 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from smartgw.base.encryption import Encryptor, load_encryptor, sealed_by
 from smartgw.base.identity import load_gateway_identity
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import Finding, Severity
-from smartgw.base.vault import Encryptor, load_encryptor, sealed_by
 from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport
 from smartgw.control.health.problems import CHANGE_REJECTED, GATEWAY_OUTDATED
-from smartgw.control.sync.nacks import TrackedChange, NackReason, ChangeFilter
-from smartgw.state.desired import ConfigState, Skipped, StateDiff
+from smartgw.control.sync.nacks import ChangeFilter, NackReason, TrackedChange
+from smartgw.state.config_state import ConfigState, Skipped, StateDiff
 from smartgw.state.disk.bundle import SignedFormat
 from smartgw.state.interface import without_authorship
-from smartgw.state.kinds import all_kinds, decode, encode, describe_key
+from smartgw.state.kinds import all_kinds, decode, describe_key, encode
 from smartgw.state.view import OnChange
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
@@ -70,7 +70,9 @@ class TrackedChangeFile:
             size = min(os.fstat(self._descriptor).st_size, _FILE_FORMAT.max_bytes)
             if data := os.pread(self._descriptor, size, 0):
                 # Leftover bytes from a longer previous write may follow.
-                body = _FILE_FORMAT.body(next(_FILE_FORMAT.split(data), data), self._identity.public_key)
+                body = _FILE_FORMAT.body(
+                    next(_FILE_FORMAT.split(data), data), self._identity.public_key
+                )
                 self._written = tuple(map(_change_from_json, json.loads(body)))
         except (OSError, ValueError) as error:
             _log.warning("ignoring %s: %s", self._path, error)
@@ -81,7 +83,9 @@ class TrackedChangeFile:
         """Replace the contents if they differ. Failures are logged instead of raised."""
         if changes == self._written and not self._stale:
             return
-        data = _FILE_FORMAT.seal(json.dumps([*map(_change_to_json, changes)]).encode(), self._identity)
+        data = _FILE_FORMAT.seal(
+            json.dumps([*map(_change_to_json, changes)]).encode(), self._identity
+        )
         try:
             os.pwrite(self._descriptor, data, 0)
             if os.lseek(self._descriptor, 0, os.SEEK_END) > len(data):
@@ -118,9 +122,7 @@ def _change_from_json(fields: dict[str, Any]) -> TrackedChange:
     return TrackedChange(
         generations=tuple(fields["generations"]),
         before=fields["before"],
-        former={
-            key: text and decode(key, text.encode()) for key, text in fields["former"].items()
-        },
+        former={key: text and decode(key, text.encode()) for key, text in fields["former"].items()},
         reason=fields["reason"] and NackReason(fields["reason"]),
         detail=fields["detail"],
         crashes=fields["deaths"],
@@ -295,7 +297,11 @@ class ChangeApplier:
                 "next": "Run smartgw gateways for details.",
             }
             yield Finding(CHANGE_REJECTED, facts)
-        if report is not None and since is not None and time.monotonic() > since + SLOW_APPLY_SECONDS:
+        if (
+            report is not None
+            and since is not None
+            and time.monotonic() > since + SLOW_APPLY_SECONDS
+        ):
             facts = {
                 "cluster": settings.cluster,
                 "revision": report.answered - report.lift,
@@ -344,7 +350,9 @@ class ChangeApplier:
         target, active = self._refusals.target, self.active_state
         held = [item for item in self._refusals.refused if item.former]
         refused = [
-            ReportedRefusal(generation=generation, reason=str(item.reason), detail=item.detail[:256])
+            ReportedRefusal(
+                generation=generation, reason=str(item.reason), detail=item.detail[:256]
+            )
             for item in held
             for generation in item.generations
         ]

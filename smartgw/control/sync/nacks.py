@@ -9,9 +9,17 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from smartgw.state.desired import ConfigState, StateChange, StateDiff
+from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import MAX_CHANGE
-from smartgw.state.kinds import HasFile, Record, Staging, all_kinds, claims_of, kind_at, describe_key
+from smartgw.state.kinds import (
+    HasFile,
+    Record,
+    Staging,
+    all_kinds,
+    claims_of,
+    describe_key,
+    kind_at,
+)
 
 PROBATION_SECONDS: Final = 60.0
 """A crash within this many seconds of a change is attributed to that change."""
@@ -100,7 +108,9 @@ class ChangeFilter:
                 detail = (
                     f"a process crashed twice within {PROBATION_SECONDS:g} s of applying the change"
                 )
-                self.refused.append(replace(self.probation, reason=NackReason.CRASHED, detail=detail))
+                self.refused.append(
+                    replace(self.probation, reason=NackReason.CRASHED, detail=detail)
+                )
                 self.probation = None
         return self._activate(StateDiff())
 
@@ -157,7 +167,9 @@ class ChangeFilter:
         for revision, written in diff.written.items():
             generation = revision + target.generation_offset if revision else target.generation
             # After a restart, the last changes may arrive again.
-            already_rejected = [item.former for item in self.refused if item.generations[-1] >= generation]
+            already_rejected = [
+                item.former for item in self.refused if item.generations[-1] >= generation
+            ]
             keys = [
                 key
                 for key in written
@@ -177,11 +189,18 @@ class ChangeFilter:
         """Copy newer facts into the saved previous records, so that a revert preserves them."""
 
         def updated(change: TrackedChange, key: str) -> TrackedChange:
-            old, previous, current = change.former.get(key), before.record(key), self.target.record(key)
+            old, previous, current = (
+                change.former.get(key),
+                before.record(key),
+                self.target.record(key),
+            )
             if None not in (old, previous, current):
                 return replace(
                     change,
-                    former={**change.former, key: _staging(key).with_later_facts(old, previous, current)},
+                    former={
+                        **change.former,
+                        key: _staging(key).with_later_facts(old, previous, current),
+                    },
                 )
             return change
 
@@ -199,7 +218,9 @@ class ChangeFilter:
         """Merge changes that depend on each other or on rejected changes."""
         joined: list[TrackedChange] = []
         for change in changes:
-            dependencies = [item for item in (*self.refused, *joined) if self._depends_on(change, item)]
+            dependencies = [
+                item for item in (*self.refused, *joined) if self._depends_on(change, item)
+            ]
             if dependencies:
                 self.refused = [item for item in self.refused if item not in dependencies]
                 joined = [item for item in joined if item not in dependencies]
@@ -312,4 +333,6 @@ def _merge_changes(changes: list[TrackedChange]) -> TrackedChange:
     """Merge several changes into one, keeping the earliest previous version of each record."""
     first, *later = sorted({generation for item in changes for generation in item.generations})
     former = {key: record for item in reversed(changes) for key, record in item.former.items()}
-    return TrackedChange((first, *later[-_MAX_GENERATIONS:]), min(item.before for item in changes), former)
+    return TrackedChange(
+        (first, *later[-_MAX_GENERATIONS:]), min(item.before for item in changes), former
+    )

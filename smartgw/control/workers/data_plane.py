@@ -17,12 +17,12 @@ from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import POLL_SECONDS, AppLookup
 from smartgw.proxy.worker.topics import (
+    APPLIED_BARRIER,
     APPS,
     COMPLETE,
     DECLARED_APPS,
     EXPLAIN,
     HOSTS,
-    APPLIED_BARRIER,
     DeferredTopic,
     Event,
     Handlers,

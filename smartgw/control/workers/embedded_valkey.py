@@ -208,7 +208,9 @@ class CounterStore:
         if program is None:
             self._missing = True
             _log.warning(
-                "each of the %d workers enforces rate limits separately: %s", self._workers, _INSTALL_HINT
+                "each of the %d workers enforces rate limits separately: %s",
+                self._workers,
+                _INSTALL_HINT,
             )
             return
         store = EmbeddedValkey(program)
@@ -282,5 +284,7 @@ class CounterStore:
             "disconnected_processes": counters.redis_disconnected,
             "checks": counters.redis_checks,
             "round_trips": counters.redis_round_trips,
-            "errors": {error_reason.value: n for error_reason, n in counters.redis_errors.items() if n},
+            "errors": {
+                error_reason.value: n for error_reason, n in counters.redis_errors.items() if n
+            },
         }

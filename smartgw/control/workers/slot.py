@@ -333,7 +333,10 @@ class WorkerSlot:
         if self.feed is not None and self._watchdog.tick():
             kernel_state = _kernel_state(self.pid)
             _log.error(
-                "worker %d (pid %s%s) is not responding; killing it", self.number, self.pid, kernel_state
+                "worker %d (pid %s%s) is not responding; killing it",
+                self.number,
+                self.pid,
+                kernel_state,
             )
             self._kill()
 
@@ -347,7 +350,10 @@ class WorkerSlot:
             except OSError as error:
                 outcome = f"could not be started: {error}"
             except Exception as error:  # an internal error must not leave the slot empty
-                outcome, failure = f"was stopped after an internal error: {type(error).__name__}", error
+                outcome, failure = (
+                    f"was stopped after an internal error: {type(error).__name__}",
+                    error,
+                )
             self._clean_up()
             if self._stopping:
                 return
@@ -356,7 +362,11 @@ class WorkerSlot:
                 return
             delay = self.restarts.record_crash(loop.time() - started_at)
             _log.error(
-                "worker %d %s; restarting it in %.2f s", self.number, outcome, delay, exc_info=failure
+                "worker %d %s; restarting it in %.2f s",
+                self.number,
+                outcome,
+                delay,
+                exc_info=failure,
             )
             await asyncio.sleep(delay)
 

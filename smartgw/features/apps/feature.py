@@ -18,7 +18,7 @@ from smartgw.features.apps.queries import changed_apps, is_closed_app, linked_ap
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.worker import topics
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class AppsFeature(Feature):

@@ -21,12 +21,13 @@ from smartgw.features.apps.queries import (
     get_app,
     get_rules,
     is_catalog_only,
-    undecryptable_secrets,
     missing_plugin,
     name_holder,
     stored_deployments,
+    undecryptable_secrets,
 )
 from smartgw.features.apps.records import (
+    ACCESS_POLICY_VERSION,
     APPS,
     PLATFORM,
     PLATFORM_KEY,
@@ -34,15 +35,14 @@ from smartgw.features.apps.records import (
     RULES,
     RULES_CODEC,
     RULES_PART_CODEC,
-    ACCESS_POLICY_VERSION,
     App,
     RulesHead,
     RulesPart,
     app_key,
     app_key_of_rules,
     app_of_key,
-    read_app,
     app_of_rules_key,
+    read_app,
     rules_key,
     rules_part_key,
     upstream_apps,
@@ -51,7 +51,7 @@ from smartgw.features.apps.records import (
     with_narrower_facts,
     write_app,
 )
-from smartgw.state.desired import ConfigState, Draft, Entry, StateChange, record_of
+from smartgw.state.config_state import ConfigState, Draft, Entry, StateChange, record_of
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import HasFile, Kind, Staging
 from smartgw_hosts.protocol.ids import check_app_id
@@ -124,7 +124,9 @@ def _check_reserved(app: App, reserved: Reserved) -> None:
         raise NameTaken(label, None)
     for name in filter(reserved.has_hostname, app.hostnames):
         parent_zones = (zone[1:] for zone in reserved.zones if name.endswith(zone))
-        raise NameTaken(name, None, base=None if name in reserved.hostnames else next(parent_zones, None))
+        raise NameTaken(
+            name, None, base=None if name in reserved.hostnames else next(parent_zones, None)
+        )
 
 
 def _index_rules(draft: Draft, key: str, _old: Entry | None, _new: Entry | None) -> None:

@@ -28,7 +28,7 @@ from smartgw.features.apps.records import APPS, App, RulesHead, upstream_apps
 from smartgw.features.apps.regressions import WATCH_SECONDS, RegressionWatch, app_change
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import key_of
 
 _MAKE_INTERNAL_COMMAND: Final = "smartgw apps set {} --exposure internal"
@@ -55,7 +55,12 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
             continue
         public[app_id] = app
         if weakness := _missing_protection(app):
-            yield _bypass_finding(app, app_catalogs, f"is public and {weakness}", _MAKE_INTERNAL_COMMAND.format(app_id))
+            yield _bypass_finding(
+                app,
+                app_catalogs,
+                f"is public and {weakness}",
+                _MAKE_INTERNAL_COMMAND.format(app_id),
+            )
     # A route reaches the hosts of an app without that app's callers and budgets.
     for head in desired.all_of(RulesHead) if public else ():
         source = get_app(desired, head.app_id)
@@ -64,7 +69,9 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
         for app_id in upstream_apps(get_rules(desired, head.app_id)).values():
             if app_id in public and public[app_id].tenant == source.tenant:
                 description = f'has a route to "{app_id}" and {weakness}'
-                yield _bypass_finding(source, catalogs[app_id], description, _MAKE_INTERNAL_COMMAND.format(app_id))
+                yield _bypass_finding(
+                    source, catalogs[app_id], description, _MAKE_INTERNAL_COMMAND.format(app_id)
+                )
 
 
 def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
@@ -73,7 +80,9 @@ def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
     for catalog in catalogs if closed else ():
         if _missing_protection(catalog):
             description = f'also deploys "{deployed}" and requires no key'
-            yield _bypass_finding(catalog, closed, description, f"smartgw apps set {catalog.app_id} --callers keys")
+            yield _bypass_finding(
+                catalog, closed, description, f"smartgw apps set {catalog.app_id} --callers keys"
+            )
 
 
 def _missing_protection(app: App) -> str | None:
@@ -88,8 +97,15 @@ def _missing_protection(app: App) -> str | None:
 
 def _bypass_finding(app: App, catalogs: Sequence[App], description: str, fix: str) -> Finding:
     # A tenant sees the problems of its apps, and must not learn the names of other tenants' apps.
-    same_tenant_catalog = next((candidate for candidate in catalogs if candidate.effective_tenant == app.effective_tenant), None)
-    catalog = "another tenant's catalog" if same_tenant_catalog is None else f'catalog "{same_tenant_catalog.app_id}"'
+    same_tenant_catalog = next(
+        (candidate for candidate in catalogs if candidate.effective_tenant == app.effective_tenant),
+        None,
+    )
+    catalog = (
+        "another tenant's catalog"
+        if same_tenant_catalog is None
+        else f'catalog "{same_tenant_catalog.app_id}"'
+    )
     facts = {"app": app.app_id, "how": description, "catalog": catalog, "next": fix}
     return Finding(CATALOG_BYPASSED, facts, Subject(SubjectKind.APP, app.app_id))
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from smartgw.base.hostnames import wildcard_of
 from smartgw.base.rights import DEFAULT_TENANT
-from smartgw.base.secrets import SECRETS, Secret, secret_key, find_secret_references
+from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
 from smartgw.features.apps.records import (
     APPS,
     PLATFORM,
@@ -18,16 +18,16 @@ from smartgw.features.apps.records import (
     RulesPart,
     app_key,
     app_of_key,
-    salvage_deployments,
-    salvage_names,
     app_of_rules_key,
     rules_key,
     rules_part_key,
+    salvage_deployments,
+    salvage_names,
 )
 from smartgw.features.apps.rules_upgrade import upgrade_rules
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
-from smartgw.state.desired import ConfigState, Entry, Index, Skipped, StateDiff, record_of
+from smartgw.state.config_state import ConfigState, Entry, Index, Skipped, StateDiff, record_of
 from smartgw.state.kinds import HasFile, Record
 
 
@@ -99,7 +99,9 @@ def deployments_of(record: Record | None) -> frozenset[str]:
     if not isinstance(record, App) or record.access is None or record.access.catalog is None:
         return _NO_APPS
     models = record.access.catalog.models.values()
-    return frozenset(deployment.app_id for deployments in models for deployment in deployments) - {record.app_id}
+    return frozenset(deployment.app_id for deployments in models for deployment in deployments) - {
+        record.app_id
+    }
 
 
 def stored_deployments(key: str, entry: Entry | None) -> frozenset[str]:
@@ -220,8 +222,15 @@ def missing_plugin(desired: ConfigState, app_id: str, has_file: HasFile) -> str 
         return None
     try:
         rules = json.loads(document)
-        plugin_lists = (owner.get("plugins") or () for owner in (rules, *(rules.get("routes") or ())))
-        files = [entry["python"]["file"] for plugins in plugin_lists for entry in plugins if "python" in entry]
+        plugin_lists = (
+            owner.get("plugins") or () for owner in (rules, *(rules.get("routes") or ()))
+        )
+        files = [
+            entry["python"]["file"]
+            for plugins in plugin_lists
+            for entry in plugins
+            if "python" in entry
+        ]
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return None  # malformed rules reject all requests anyway
     return next((str(file) for file in files if not has_file(str(file))), None)

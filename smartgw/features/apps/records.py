@@ -32,9 +32,18 @@ from smartgw.base.hostnames import (
 from smartgw.base.reserved_names import default_label
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.control.api.models import AppId, Id, Model, Writable, checked_by, request_model
-from smartgw.features.apps.terms import ACCESS_POLICY_FIELDS, read_access_policy, write_access_policy
+from smartgw.features.apps.access_policy import (
+    ACCESS_POLICY_FIELDS,
+    read_access_policy,
+    write_access_policy,
+)
 from smartgw.features.dns.records import MAX_PART_BYTES, PartContent, PartName, PartNames
-from smartgw.routing.access_policy import LLM_IDLE_TIMEOUT, LLM_RESPONSE_TIMEOUT, OPEN_ACCESS, AccessPolicy
+from smartgw.routing.access_policy import (
+    LLM_IDLE_TIMEOUT,
+    LLM_RESPONSE_TIMEOUT,
+    OPEN_ACCESS,
+    AccessPolicy,
+)
 from smartgw.routing.policy import (
     DEFAULT_POLICY,
     AppPolicy,
@@ -275,7 +284,9 @@ class App:
 
     def as_internal(self) -> "App":
         """Return a copy of the app with its exposure set to `internal`."""
-        return replace(self, access=replace(self.access or OPEN_ACCESS, internal=True, public=False))
+        return replace(
+            self, access=replace(self.access or OPEN_ACCESS, internal=True, public=False)
+        )
 
     @property
     def served_label(self) -> str | None:
@@ -315,7 +326,9 @@ class App:
 
 APP_CODEC: Final = Codec(App, exclude=("terms",))
 _STORED_CATALOG: Final = "catalogue"
-_ACCESS_FIELDS: Final = {_STORED_CATALOG if name == "catalog" else name: name for name in ACCESS_POLICY_FIELDS}
+_ACCESS_FIELDS: Final = {
+    _STORED_CATALOG if name == "catalog" else name: name for name in ACCESS_POLICY_FIELDS
+}
 """The API name of each field of the access policy, by its stored name."""
 
 
@@ -381,7 +394,9 @@ def salvage_deployments(value: bytes) -> frozenset[str]:
     try:
         record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
         models = record[_STORED_CATALOG]["models"].values()
-        return frozenset(check_app_id(deployment["app"]) for deployments in models for deployment in deployments)
+        return frozenset(
+            check_app_id(deployment["app"]) for deployments in models for deployment in deployments
+        )
     except (AttributeError, KeyError, TypeError, ValueError):
         return frozenset()
 
@@ -475,7 +490,10 @@ def app_of_rules_key(key: str) -> str | None:
 
 def split_rules(document: bytes) -> list[bytes]:
     """Split a rules document into chunks that each fit in one record."""
-    return [document[offset : offset + MAX_PART_BYTES] for offset in range(0, len(document), MAX_PART_BYTES)]
+    return [
+        document[offset : offset + MAX_PART_BYTES]
+        for offset in range(0, len(document), MAX_PART_BYTES)
+    ]
 
 
 RULES_CODEC: Final = Codec(RulesHead)
@@ -547,7 +565,11 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
         common = new_access
     elif new_access.anyone or not common.checks_credentials:
         common = old_access
-    access = replace(common, internal=old_access.internal or new_access.internal, public=old_access.public and new_access.public)
+    access = replace(
+        common,
+        internal=old_access.internal or new_access.internal,
+        public=old_access.public and new_access.public,
+    )
     state = old.state if new.state is AppState.ACTIVE else new.state
     return with_facts(old, App(new.app_id, state=state, access=access))
 
@@ -555,9 +577,19 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
 def with_later_facts(old: App, before: App, after: App) -> Record | None:
     """Return `old` with the immediate settings that changed between `before` and `after`."""
     state = old.state if after.state is before.state else after.state
-    old_access, new_access, current_access = before.access or OPEN_ACCESS, after.access or OPEN_ACCESS, old.access or OPEN_ACCESS
-    same_callers = all(getattr(old_access, name) == getattr(new_access, name) for name in _CALLER_FIELDS)
-    exposure = current_access if (old_access.internal, old_access.public) == (new_access.internal, new_access.public) else new_access
+    old_access, new_access, current_access = (
+        before.access or OPEN_ACCESS,
+        after.access or OPEN_ACCESS,
+        old.access or OPEN_ACCESS,
+    )
+    same_callers = all(
+        getattr(old_access, name) == getattr(new_access, name) for name in _CALLER_FIELDS
+    )
+    exposure = (
+        current_access
+        if (old_access.internal, old_access.public) == (new_access.internal, new_access.public)
+        else new_access
+    )
     callers = current_access if same_callers else new_access
     access = replace(callers, internal=exposure.internal, public=exposure.public)
     return with_facts(old, App(old.app_id, state=state, access=access))

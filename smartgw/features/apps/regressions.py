@@ -21,7 +21,7 @@ from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.apps.records import PLATFORM, App, app_of_key, app_of_rules_key
 from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.model_catalog import Catalog
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 
 MIN_ERRORS: Final = 10
 MIN_SHARE: Final = 0.1
@@ -173,7 +173,9 @@ class RegressionWatch:
         for (app_id, _), host in traffic.hosts.items():
             if (suspect := self._suspects.get(app_id)) is not None:
                 suspect.step(now).requests += host.requests
-        for (app_id, reason), samples in self._samples(traffic.failed_requests, base_domains).items():
+        for (app_id, reason), samples in self._samples(
+            traffic.failed_requests, base_domains
+        ).items():
             suspect = self._suspects[app_id]
             errors = traffic.errors.get((app_id, reason), 0)
             step = suspect.step(now)
@@ -185,7 +187,10 @@ class RegressionWatch:
             recent = [sample for sample in samples if sample.started >= suspect.since]
             served = suspect.sections | self._sections.get(app_id, 0)
             regressed = sum(
-                bool(served & section_bit(sample.method.encode("latin-1"), sample.path.encode("latin-1")))
+                bool(
+                    served
+                    & section_bit(sample.method.encode("latin-1"), sample.path.encode("latin-1"))
+                )
                 for sample in recent
             )
             step.errors[reason] += errors * len(recent) // len(samples)
@@ -208,7 +213,9 @@ class RegressionWatch:
             has_enough_requests = counts.requests >= MIN_REQUESTS
             if has_enough_requests and broken.total() >= max(MIN_ERRORS, share * counts.requests):
                 suspect.failed_at = now
-                yield _regression_finding(app_id, suspect, counts, broken, author_of(suspect.change.generation))
+                yield _regression_finding(
+                    app_id, suspect, counts, broken, author_of(suspect.change.generation)
+                )
                 continue
             quiet_seconds = now - max(suspect.since, suspect.failed_at or suspect.since)
             if quiet_seconds >= (ONSET_SECONDS if has_enough_requests else WATCH_SECONDS):
@@ -224,7 +231,9 @@ class RegressionWatch:
                 self._quota.add(tenant)
                 minute = self._minute_of(app_id)
                 baseline = _Counts(requests=minute.total().requests, errors=Counter(minute.errors))
-                self._suspects[app_id] = _WatchedChange(change, tenant, baseline, sections, since=now)
+                self._suspects[app_id] = _WatchedChange(
+                    change, tenant, baseline, sections, since=now
+                )
             return
         earlier = suspect.change
         counts = suspect.minute(now)
@@ -329,7 +338,9 @@ _RULES_ERRORS: Final = frozenset(
 )
 
 
-def app_change(key: str, before: ConfigState, after: ConfigState, generation: int) -> AppChange | None:
+def app_change(
+    key: str, before: ConfigState, after: ConfigState, generation: int
+) -> AppChange | None:
     """Describe the write of a record, or return None if that write cannot make requests fail."""
     reasons: set[str] = set()
     if (app_id := app_of_rules_key(key)) is not None:
@@ -376,6 +387,7 @@ def _affects_existing_models(old: Catalog, new: Catalog) -> bool:
         return True
     return any(
         model not in new.models
-        or [deployment.llm for deployment in deployments] != [deployment.llm for deployment in new.models[model]]
+        or [deployment.llm for deployment in deployments]
+        != [deployment.llm for deployment in new.models[model]]
         for model, deployments in old.models.items()
     )

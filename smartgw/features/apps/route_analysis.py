@@ -40,7 +40,10 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
     result = table.find(
         method, hostname, b"", target, [] if agent is None else [b"User-Agent: " + agent]
     )
-    if isinstance(result, RouteMiss) and result.reason in (Reason.AMBIGUOUS_PATH, Reason.BAD_REQUEST):
+    if isinstance(result, RouteMiss) and result.reason in (
+        Reason.AMBIGUOUS_PATH,
+        Reason.BAD_REQUEST,
+    ):
         return [result.reason.value]
     path, separator, _ = target.partition(b"?")
     rows = [
@@ -152,7 +155,9 @@ def shadowed_routes(table: RouteTable) -> dict[str, str]:
             continue
         for row in route_rows:
             before, budget = _shadowing_routes(table, row, budget)
-            shadowing = {other: None for other in shadowing if other in before} if shadowing else before
+            shadowing = (
+                {other: None for other in shadowing if other in before} if shadowing else before
+            )
             if not shadowing:
                 break
         if shadowing:
@@ -197,7 +202,9 @@ def _covers(other: Row, row: Row) -> bool:
 
 def _implies_all(criteria: Sequence[Criterion], premises: Sequence[Criterion]) -> bool:
     """Return whether a request that satisfies `premises` always satisfies `criteria`."""
-    return all(any(_implies(criterion, required) for criterion in premises) for required in criteria)
+    return all(
+        any(_implies(criterion, required) for criterion in premises) for required in criteria
+    )
 
 
 def _implies(criterion: Criterion, required: Criterion) -> bool:

@@ -19,15 +19,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.base.encryption import sealed_by
 from smartgw.base.secrets import SECRETS, Secret
-from smartgw.base.vault import sealed_by
 from smartgw.cli.errors import CommandError
 from smartgw.features.certificates.data import records as certificate_records
 from smartgw.features.dns.records import HEADS, ZoneHead
 from smartgw.state import jetstream
 from smartgw.state import kinds as records
 from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 
 _FORMAT: Final = "smartgw-backup"
 _VERSION: Final = 1
@@ -103,7 +103,9 @@ def write_backup(path: Path, backup: Backup) -> None:
         temporary = Path(name)
         try:
             with os.fdopen(descriptor, "wb") as file:
-                with gzip.GzipFile(filename="", mode="wb", compresslevel=6, fileobj=file) as compressed:
+                with gzip.GzipFile(
+                    filename="", mode="wb", compresslevel=6, fileobj=file
+                ) as compressed:
                     checksum = hashlib.sha256()
                     for line in map(_line, _documents(backup)):
                         checksum.update(line)

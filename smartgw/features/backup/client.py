@@ -11,12 +11,12 @@ from smartgw.base.settings.core import Settings
 from smartgw.features.backup.archive import BackupError, BucketSnapshot
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.bus import create_nats_client
-from smartgw.state.desired import FullSync, KeyValueEntry
+from smartgw.state.config_state import FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import NatsRequester, KeyValue, NoResponders
+from smartgw.state.keyvalue import KeyValue, NatsRequester, NoResponders
+from smartgw.state.nats_connection import create_nats_client
 from smartgw.state.watcher import BucketFollower
-from smartgw_hosts.bus.client import NatsUnavailable
+from smartgw_hosts.nats_client.client import NatsUnavailable
 
 TIMEOUT: Final = 15.0
 """Seconds to wait for a connection, a response, or the next record of a bucket."""
@@ -181,7 +181,8 @@ class BucketClient:
             raise BackupError(f"no JetStream server handles {subject} (nats-server -js)") from None
         except NatsUnavailable as error:
             raise BackupError(
-                f"{subject} failed: {self.nats.last_error or error}. Check that most NATS servers are "
+                f"{subject} failed: {self.nats.last_error or error}. Check that most NATS servers "
+                "are "
                 "up, and that the gateway's user has the permissions in infra/nats/nats.conf"
             ) from None
         except JetStreamError as error:
@@ -202,7 +203,9 @@ async def connect(settings: Settings) -> AsyncIterator[BucketClient]:
                 await client.nats.wait_connected()
         except TimeoutError:
             servers = ", ".join(client.nats.addresses)
-            raise BackupError(f"cannot connect to NATS at {servers}: {client.nats.last_error}") from None
+            raise BackupError(
+                f"cannot connect to NATS at {servers}: {client.nats.last_error}"
+            ) from None
         yield client
     finally:
         await client.nats.stop()

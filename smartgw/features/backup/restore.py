@@ -14,7 +14,7 @@ from smartgw.features.backup.sources import data_of
 from smartgw.features.certificates.records import expiry_of
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import kind_at
 
 _ATTEMPTS: Final = 5
@@ -121,7 +121,9 @@ async def restore_bucket(
         await asyncio.sleep(attempt * _RETRY_SECONDS)
     else:
         raise BackupError(f"the bucket {name} still differs from the backup after it was written")
-    completion_headers = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP, key_revision=marker)
+    completion_headers = jetstream.put_headers(
+        jetstream.DELETION, jetstream.ROLLUP, key_revision=marker
+    )
     if not await client.put(kind, RESTORE_KEY, b"", completion_headers):
         raise BackupError(f"another restore has taken over the bucket {name}")
 

@@ -11,7 +11,7 @@ from smartgw.features.backup.client import BucketClient
 from smartgw.features.certificates.bucket_file import FILE, RecordReader
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.state.buckets import DURABLE_BUCKETS, LOST_KEY, RESTORE_KEY, BucketKind
-from smartgw.state.desired import KeyValueEntry, Stored
+from smartgw.state.config_state import KeyValueEntry, Stored
 from smartgw.state.disk import cache
 from smartgw.state.disk.bundle import HighestSeen, SnapshotRefused
 from smartgw.state.disk.folder import BundleFolder

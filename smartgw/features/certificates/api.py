@@ -105,7 +105,7 @@ class CertificateList(Model):
     second_key_secrets: int | None = Field(
         description=(
             "The number of secrets that still need `encryption.secondary_key_file`. You can "
-        "remove that "
+            "remove that "
             "file at 0. Null if it is not set, or if the gateways use different values of "
             "`encryption.key_file`."
         )

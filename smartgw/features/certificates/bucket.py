@@ -17,12 +17,12 @@ from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
 from smartgw.features.certificates.records import expiry_of, must_survive, with_certificate_of
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.desired import FullSync, KeyValueEntry
+from smartgw.state.config_state import FullSync, KeyValueEntry
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import ResponseLost, NatsRequester, KeyValue
+from smartgw.state.keyvalue import KeyValue, NatsRequester, ResponseLost
 from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.tasks import cancel_and_wait
 
 WRITE_TIMEOUT: Final = 5.0
@@ -291,7 +291,9 @@ class RecordBucket:
         try:
             missing = await asyncio.to_thread(self.records.keys_except, full_sync.seen)
             latest = self.records.latest
-            removed = [key for key in missing if full_sync.replace or latest(key) <= full_sync.floor]
+            removed = [
+                key for key in missing if full_sync.replace or latest(key) <= full_sync.floor
+            ]
             retained = [key for key in removed if self._keep_or_drop(key)]
             if full_sync.replace:
                 self.records.end(keep=True)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base.os.record_file import RecordFile, connect
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 
 FILE: Final = "certificates.db"
 """The name of the file in `state.dir`."""
@@ -101,7 +101,9 @@ class RecordCache(RecordReader):
     @property
     def known(self) -> tuple[str, int]:
         """The bucket's identity, and the revision up to which the file is complete."""
-        identity, revision = self._connection.execute("SELECT identity, revision FROM bucket").fetchone()
+        identity, revision = self._connection.execute(
+            "SELECT identity, revision FROM bucket"
+        ).fetchone()
         return identity, revision
 
     def set_position(self, identity: str, revision: int) -> None:

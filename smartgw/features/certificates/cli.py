@@ -90,12 +90,15 @@ def _find_certificate(certificates: Sequence[Mapping[str, Any]], name: str) -> M
         if name.lower() in (certificate["name"], *certificate["names"]):
             return certificate
     known_names = [str(certificate["name"]) for certificate in certificates]
-    raise CommandError(f"there is no managed certificate for {name}{did_you_mean(name, known_names)}")
+    raise CommandError(
+        f"there is no managed certificate for {name}{did_you_mean(name, known_names)}"
+    )
 
 
 def _row(certificate: Mapping[str, Any]) -> list[str]:
     return [
-        str(certificate[key] or "-") for key in ("name", "state", "not_after", "next_order_at", "reason")
+        str(certificate[key] or "-")
+        for key in ("name", "state", "not_after", "next_order_at", "reason")
     ]
 
 

@@ -5,9 +5,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from smartgw.base.encryption import load_encryptor
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import Finding
-from smartgw.base.vault import load_encryptor
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
@@ -18,8 +18,8 @@ from smartgw.features.certificates.problems import CERTIFICATE_MISSING
 from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.probes.feature import ProbesFeature
-from smartgw.state.bus import bucket_findings
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.nats_connection import bucket_findings
 
 if TYPE_CHECKING:
     from smartgw.features.certificates.service import CertificateService
@@ -90,7 +90,9 @@ class CertificatesFeature(Feature):
 
     def findings(self) -> Iterable[Finding]:
         service = self.service
-        return () if service is None else bucket_findings(self.context.nats_client, service.faults())
+        return (
+            () if service is None else bucket_findings(self.context.nats_client, service.faults())
+        )
 
     async def status(self) -> Mapping[str, Any]:
         return {"certificates": None if self.service is None else self.service.status()}

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from smartgw.features.certificates.data.records import ACCOUNT, CertificateRecord
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 
 
 def expiry_of(entry: KeyValueEntry) -> int | None:

@@ -14,14 +14,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.os.scratch import ScratchFolder
 from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import split_host_port
 from smartgw.base.telemetry.metrics import Family
 from smartgw.base.telemetry.problem import Finding
-from smartgw.base.vault import DecryptionError, Encryptor
+from smartgw.features.certificates.acme.accounts import CaAccounts
 from smartgw.features.certificates.acme.attempt import Orderer, PreflightChecks
-from smartgw.features.certificates.acme.authorities import CaAccounts
 from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
 from smartgw.features.certificates.acme.inventory import CertificateInventory
 from smartgw.features.certificates.acme.orders import OrderRunner
@@ -36,12 +36,12 @@ from smartgw.features.certificates.status import CertificateStatus
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.buckets import BucketKind
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.problems import DISK_FULL
 from smartgw.state.service import NatsFactory
-from smartgw_certs.choice import Certificate
 from smartgw_certs.pending import PendingOrder
+from smartgw_certs.selection import Certificate
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.update import UpdatedZone
 from smartgw_hosts.protocol import addresses
@@ -62,7 +62,9 @@ class KeyRotation:
             second key, or while gateways encrypt with different keys.
     """
 
-    def __init__(self, bucket: RecordBucket, encryptor: Encryptor, propagation: PropagationTracker) -> None:
+    def __init__(
+        self, bucket: RecordBucket, encryptor: Encryptor, propagation: PropagationTracker
+    ) -> None:
         self.remaining: int | None = None
         self._bucket = bucket
         self._encryptor = encryptor
@@ -87,7 +89,9 @@ class KeyRotation:
                 continue
             start = time.monotonic()
             try:
-                keys = await asyncio.to_thread(self._bucket.records.keys_containing, f'"key":"{second_key_id}')
+                keys = await asyncio.to_thread(
+                    self._bucket.records.keys_containing, f'"key":"{second_key_id}'
+                )
             except sqlite3.Error as error:
                 _log.error("certificates: cannot rotate the encryption key: %s", error)
                 continue
@@ -148,10 +152,14 @@ class CertificateService:
             on_change=self._changed,
         )
         self._cache = CertificateCache(self._records.path, encryptor)
-        check_address = partial(addresses.check_public_ip, networks=config.section(DomainsConfig).private_networks)
+        check_address = partial(
+            addresses.check_public_ip, networks=config.section(DomainsConfig).private_networks
+        )
         resolvers = [*map(split_host_port, config.section(DomainsConfig).resolvers)]
         resolver = NameServerClient(lambda: nameserver().zones.catalog, resolvers, check_address)
-        preflight = PreflightChecks(resolver, check_address, lambda: settings().section(AcmeConfig).http_port)
+        preflight = PreflightChecks(
+            resolver, check_address, lambda: settings().section(AcmeConfig).http_port
+        )
         self._propagation = PropagationTracker(
             self._bucket,
             GatewayReport(config.cluster, config.gateway, seals=encryptor.key_id),
@@ -160,7 +168,9 @@ class CertificateService:
         )
         proofs = DnsChallengePublisher(nameserver, resolver, lambda: _external_zones(settings()))
         accounts = CaAccounts(settings, self._bucket, encryptor, time.time)
-        orderer = Orderer(settings, accounts, encryptor, proofs, preflight, self._propagation, time.time)
+        orderer = Orderer(
+            settings, accounts, encryptor, proofs, preflight, self._propagation, time.time
+        )
         self._windows = RenewalWindows(self._bucket, accounts, self._propagation, time.time)
         inventory = CertificateInventory(self._bucket, state)
         self.runner = OrderRunner(

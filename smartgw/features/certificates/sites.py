@@ -13,7 +13,7 @@ from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import DomainProof, delegation_target
 from smartgw.features.domains.records import DomainClaim
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw_certs.admission import ChallengeType
 
 
@@ -101,5 +101,7 @@ def _site_for_claim(claim: DomainClaim, base: str) -> Site:
     if claim.proof is DomainProof.DELEGATION:
         target = delegation_target(claim.token, base)
         return Site((claim.domain,), ChallengeType.DNS, claim.app_id, target)
-    challenge_type = ChallengeType.DNS if claim.domain != proof_domain(claim.domain) else ChallengeType.HTTP
+    challenge_type = (
+        ChallengeType.DNS if claim.domain != proof_domain(claim.domain) else ChallengeType.HTTP
+    )
     return Site((claim.domain,), challenge_type, claim.app_id)

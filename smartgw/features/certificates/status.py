@@ -24,7 +24,9 @@ from smartgw_certs.admission import Obstacle
 HINTS: Final = MappingProxyType(
     {
         Obstacle.OFF.value: "set acme.custom_domains = true",
-        Obstacle.NO_CHALLENGE.value: "host a zone that contains this domain's _acme-challenge record",
+        Obstacle.NO_CHALLENGE.value: (
+            "host a zone that contains this domain's _acme-challenge record"
+        ),
         Obstacle.CAA.value: (
             "allow the CA in the domain's CAA records, and correct or remove any accounturi or "
             "validationmethods parameter"
@@ -106,7 +108,9 @@ class CertificateOverview:
         elif previous is None or previous[1] != record.not_after:
             heapq.heappush(self._expiries, (record.not_after, name))
             if len(self._expiries) > 2 * len(self._names) + _MAX_STALE:
-                self._expiries = [(end, name) for name, (_, end) in self._names.items() if end > now]
+                self._expiries = [
+                    (end, name) for name, (_, end) in self._names.items() if end > now
+                ]
                 heapq.heapify(self._expiries)
 
     def seconds_left(self, now: float) -> float | None:
@@ -133,7 +137,9 @@ class CertificateOverview:
         return {
             "states": {state.value: self._counts[state] for state in CertificateState},
             "seconds_left": None if remaining is None else int(remaining),
-            "missing": [name for name, _ in zip(self._missing, range(MAX_MISSING_LISTED), strict=False)],
+            "missing": [
+                name for name, _ in zip(self._missing, range(MAX_MISSING_LISTED), strict=False)
+            ],
         }
 
     def families(self, now: float) -> Iterable[Family]:
@@ -184,7 +190,9 @@ class CertificateStatus:
         pause = self._runner.last_pause(PLATFORM)
         global_reason = self._cache.decrypt_error or self._inventory.bucket.fault
         if not global_reason and pause.until > now:
-            global_reason = f"all orders are paused until {_format_time(pause.until)}: {pause.reason}"
+            global_reason = (
+                f"all orders are paused until {_format_time(pause.until)}: {pause.reason}"
+            )
         for name in self._inventory.own:
             if self._inventory.obstacles.get(name) is Obstacle.COVERED:
                 continue

@@ -24,8 +24,8 @@ from smartgw.features.dns.records import is_inventory
 from smartgw.features.domains.records import DOMAINS, PROBERS
 from smartgw.features.hosts.records import ENROLLMENTS
 from smartgw.features.tenants.records import TENANTS
-from smartgw.state.interface import MAX_CHANGE, ChangeRefused, StateStore, PastWrite
-from smartgw.state.kinds import Record, UnreadableRecord, decode, kind_of, describe_key
+from smartgw.state.interface import MAX_CHANGE, ChangeRefused, PastWrite, StateStore
+from smartgw.state.kinds import Record, UnreadableRecord, decode, describe_key, kind_of
 
 _REVERSIBLE: Final = frozenset(
     (
@@ -69,7 +69,9 @@ async def past_change(durable: StateStore, generation: int) -> list[PastRecord] 
     records: list[PastRecord | None] = []
     for offset in range(0, len(revisions), _READ_BATCH_SIZE):
         batch = revisions[offset : offset + _READ_BATCH_SIZE]
-        records += await asyncio.gather(*(_past_record(durable, batch_revision) for batch_revision in batch))
+        records += await asyncio.gather(
+            *(_past_record(durable, batch_revision) for batch_revision in batch)
+        )
     return [record for record in records if record is not None] or None
 
 

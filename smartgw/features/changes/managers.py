@@ -26,7 +26,7 @@ from smartgw.features.dns.records import (
 )
 from smartgw.features.domains.lifecycle import ENDED_STATES
 from smartgw.features.domains.records import DomainClaim
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import Record
 
@@ -59,7 +59,9 @@ Assignments = Mapping[str, Manager | None]
 
 def is_live(record: object) -> bool:
     """Return whether a record exists from the user's perspective. Released claims don't."""
-    return record is not None and not (isinstance(record, DomainClaim) and record.state in ENDED_STATES)
+    return record is not None and not (
+        isinstance(record, DomainClaim) and record.state in ENDED_STATES
+    )
 
 
 def read_inventory(record: object) -> dict[str, Manager]:
@@ -101,7 +103,9 @@ class Inventories:
         """Update the index to the given state and return `self`."""
         before = self._desired
         changed = (
-            desired.listed(PARTS) if before is None else desired.records.changed_keys(before.records)
+            desired.listed(PARTS)
+            if before is None
+            else desired.records.changed_keys(before.records)
         )
         inventories = [*filter(is_inventory, changed)]
         for inventory in inventories:
@@ -126,7 +130,9 @@ class Inventories:
 
     def peers_of(self, manager: Manager) -> Iterator[Manager]:
         """Yield the other managers of the same tenants."""
-        return (other for other in self._keys if other.tenants == manager.tenants and other != manager)
+        return (
+            other for other in self._keys if other.tenants == manager.tenants and other != manager
+        )
 
     def disown(self, desired: ConfigState, change: StateChange) -> StateChange:
         """Return the inventory updates that remove stale keys for records that a

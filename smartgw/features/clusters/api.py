@@ -112,7 +112,9 @@ class ClustersApi(Endpoints, tag="discovery"):
         if self._cached_response is None or self._cached_response[0] is not clusters:
             self._cached_response = clusters, clusters.text() + b"\n"
         headers: Mapping[str, str] = {"Age": str(math.ceil(age))}
-        return web.Response(body=self._cached_response[1], content_type="application/json", headers=headers)
+        return web.Response(
+            body=self._cached_response[1], content_type="application/json", headers=headers
+        )
 
     @endpoint(
         "GET",

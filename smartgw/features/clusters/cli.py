@@ -11,13 +11,13 @@ from smartgw.cli.client import (
     GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
-    send_api_request,
     connect,
     segment,
+    send_api_request,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import abbreviate, print_error, listing, plural, print_result, table
-from smartgw.cli.parser import Command, argument, check_cluster, argument_type
+from smartgw.cli.output import abbreviate, listing, plural, print_error, print_result, table
+from smartgw.cli.parser import Command, argument, argument_type, check_cluster
 from smartgw.cli.suggest import did_you_mean
 from smartgw.features.clusters.forecast import moves, share
 from smartgw_hosts.ownership.clusters import PATH, epoch, owner, sorted_ids
@@ -78,7 +78,9 @@ def _print_owners(args: argparse.Namespace, apps: Sequence[str], clusters: Owner
     }
     mode = "" if clusters.mode in (None, "fresh") else f" ({clusters.mode})"
     rows = table([("APP", "OWNER"), *owners.items()])
-    return print_result(args, result, chain([f"{_describe_clusters(clusters.ids)}{mode}", ""], rows))
+    return print_result(
+        args, result, chain([f"{_describe_clusters(clusters.ids)}{mode}", ""], rows)
+    )
 
 
 def _fetch_clusters(api: ApiClient) -> tuple[ApiEndpoint, OwnerCandidates]:
@@ -139,7 +141,10 @@ def _print_forecast(
     lines = [
         f"now    {_describe_clusters(before)}",
         f"after  {_describe_clusters(after)}",
-        f"moves  {moved_share:.1%} of all apps; {len(moving)} of the {plural(len(apps), 'apps')} known",
+        (
+            f"moves  {moved_share:.1%} of all apps; {len(moving)} of the "
+            f"{plural(len(apps), 'apps')} known"
+        ),
     ]
     if moving:
         rows = [(move.app_id, move.owner, move.next_owner) for move in moving]

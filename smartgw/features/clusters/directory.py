@@ -35,8 +35,8 @@ from smartgw_hosts.ownership.clusters import (
     ClusterList,
     ClusterListReason,
     ListRefused,
-    parse_age,
     parse,
+    parse_age,
 )
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -134,7 +134,9 @@ class Validator:
                 self._url, self._resolver, max_bytes=MAX_BYTES, seconds=TIMEOUT, tls=self._tls
             )
         except TimeoutError:
-            return Failure(SourceFailureReason.TIMED_OUT, f"no complete response within {TIMEOUT:g} s")
+            return Failure(
+                SourceFailureReason.TIMED_OUT, f"no complete response within {TIMEOUT:g} s"
+            )
         except (aiohttp.ClientError, OSError, ValueError) as error:
             os_message = error.strerror if isinstance(error, OSError) else None
             text = os_message or str(error) or type(error).__name__
@@ -332,7 +334,10 @@ class DirectoryFollower:
                 pass
             self._wake.clear()
             await asyncio.sleep(
-                max(0.0, started_at + min(MIN_POLL_SECONDS, self._poll_interval()) - time.monotonic())
+                max(
+                    0.0,
+                    started_at + min(MIN_POLL_SECONDS, self._poll_interval()) - time.monotonic(),
+                )
             )
 
     def _poll_interval(self) -> float:

@@ -43,7 +43,9 @@ class ClusterMonitor:
         """Return how many requests failed because of peers, and how many failed over."""
         counters = self._context.data_plane.counters()
         gateway_errors = counters.gateway_errors.items()
-        return sum(count for reason, count in gateway_errors if reason.startswith("peer_")), counters.failovers
+        return sum(
+            count for reason, count in gateway_errors if reason.startswith("peer_")
+        ), counters.failovers
 
     def _finding(self, cluster: str, outage: _Outage) -> Finding:
         heartbeat = self._context.heartbeat

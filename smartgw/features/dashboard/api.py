@@ -27,9 +27,9 @@ from smartgw.control.api.operations import (
     AccessGuard,
     BoundOperation,
     Call,
-    OperationHandler,
     Endpoints,
     Operation,
+    OperationHandler,
     Reply,
     ResponseSpec,
     arguments,
@@ -41,8 +41,8 @@ from smartgw.control.api.responses import (
     ApiError,
     add_standard_headers,
     allow,
-    json_response,
     catch_errors,
+    json_response,
     rfc3339,
 )
 from smartgw.control.context import Context
@@ -78,7 +78,9 @@ _RESPONSE_HEADERS: Final = {
 }
 
 
-async def serve_dashboard(request: web.Request, guard: AccessGuard, sign_in: DashboardSignIn) -> web.Response:
+async def serve_dashboard(
+    request: web.Request, guard: AccessGuard, sign_in: DashboardSignIn
+) -> web.Response:
     """Handle a request for a dashboard file, a sign-in code or a session token."""
     if request.method != "POST":
         return await _serve_file(request.match_info.get("name", "index.html"))
@@ -112,7 +114,9 @@ async def _serve_file(name: str) -> web.Response:
         raise web.HTTPNotFound
     body = await asyncio.to_thread(path.read_bytes)
     kind = _CONTENT_TYPES[path.suffix]
-    response = web.Response(body=body, content_type=kind, charset="utf-8", headers=_RESPONSE_HEADERS)
+    response = web.Response(
+        body=body, content_type=kind, charset="utf-8", headers=_RESPONSE_HEADERS
+    )
     response.enable_compression()
     return response
 
@@ -265,7 +269,9 @@ class OverviewApi(Endpoints, tag="gateway"):
             severities=severities,
         )
         return Reply(
-            await _query_table(name="apps", rows=table.all(), table=table, query=query, build_row=table.row)
+            await _query_table(
+                name="apps", rows=table.all(), table=table, query=query, build_row=table.row
+            )
         )
 
     @endpoint(
@@ -289,7 +295,9 @@ class OverviewApi(Endpoints, tag="gateway"):
         def row(host: HostRecord) -> dict[str, Any]:
             return host_json(host, now, offset, dialed, is_closed) | table.counts(host)
 
-        return Reply(await _query_table(name="hosts", rows=hosts, table=table, query=query, build_row=row))
+        return Reply(
+            await _query_table(name="hosts", rows=hosts, table=table, query=query, build_row=row)
+        )
 
     @endpoint(
         "GET", f"{_BASE}overview/clusters", ResponseSpec(200, "The clusters.", ClusterOverview)
@@ -487,7 +495,8 @@ class LiveStreams(Endpoints, tag="gateway"):
         add_standard_headers(response, request)
         # Cached per client address, because the explain operation depends on the caller's address.
         subscriptions = {
-            path: self._responses.setdefault((request.remote, path), _CachedResponse()) for path in paths
+            path: self._responses.setdefault((request.remote, path), _CachedResponse())
+            for path in paths
         }
         self._open += 1
         for answer in subscriptions.values():
@@ -521,7 +530,9 @@ class LiveStreams(Endpoints, tag="gateway"):
             if not transport.get_write_buffer_size():
                 for path, answer in subscriptions.items():
                     await self._refresh(answer, path, call)
-                changed = [path for path in subscriptions if sent[path] != subscriptions[path].version]
+                changed = [
+                    path for path in subscriptions if sent[path] != subscriptions[path].version
+                ]
                 if changed or loop.time() - sent_at >= KEEPALIVE_INTERVAL:
                     answers = ",".join(f"{json.dumps(p)}:{subscriptions[p].text}" for p in changed)
                     head = f'"time":"{rfc3339(time.time())}","may_write":{may_write}'
@@ -538,9 +549,13 @@ class LiveStreams(Endpoints, tag="gateway"):
         loop = asyncio.get_running_loop()
         async with self._refresh_lock:
             started = loop.time()
-            if started < answer.due or (answer.seconds > _SLOW_RESPONSE_SECONDS and started < self._cooldown_until):
+            if started < answer.due or (
+                answer.seconds > _SLOW_RESPONSE_SECONDS and started < self._cooldown_until
+            ):
                 return
-            response = await catch_errors(self._call_operation(path, call), call.request, f"{_BASE}{path}")
+            response = await catch_errors(
+                self._call_operation(path, call), call.request, f"{_BASE}{path}"
+            )
             assert isinstance(response, web.Response)
             await asyncio.sleep(0)
             text = (response.text or "null").strip()
@@ -551,7 +566,9 @@ class LiveStreams(Endpoints, tag="gateway"):
             answer.content_hash = content_hash
             now = loop.time()
             answer.seconds = now - started
-            answer.due = now + min(_MAX_REFRESH_DELAY, max(UPDATE_INTERVAL / 2, _REFRESH_FACTOR * answer.seconds))
+            answer.due = now + min(
+                _MAX_REFRESH_DELAY, max(UPDATE_INTERVAL / 2, _REFRESH_FACTOR * answer.seconds)
+            )
             if answer.seconds > _SLOW_RESPONSE_SECONDS:
                 self._cooldown_until = now + _COOLDOWN_FACTOR * answer.seconds
             # Yield to proxy traffic before any stream builds the next response.
@@ -561,6 +578,8 @@ class LiveStreams(Endpoints, tag="gateway"):
         path, _, query = f"{_BASE}{target}".partition("?")
         for pattern, operation, handler in self._read_operations:
             if pattern.fullmatch(path):
-                operation_call = Call(call.request, call.caller, *arguments(operation, path, query), None)
+                operation_call = Call(
+                    call.request, call.caller, *arguments(operation, path, query), None
+                )
                 return to_response(await handler(operation_call))
         raise web.HTTPNotFound

@@ -13,7 +13,7 @@ from smartgw.control.health.traffic_history import is_failure
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App
 from smartgw.features.hosts.monitor import HostMonitor
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw_hosts.registry.records import HostRecord, HostState
 
 T = TypeVar("T")

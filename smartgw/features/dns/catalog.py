@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
+from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.os import memory
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.base.vault import DecryptionError, Encryptor
 from smartgw.features.dns.records import ZoneHead, ZonePart, head_key, part_key
-from smartgw.state.desired import ConfigState, Skipped, Stored
+from smartgw.state.config_state import ConfigState, Skipped, Stored
 from smartgw_dns.dnssec.signed_zone import SignedZone, sign
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, apply, build

@@ -25,7 +25,7 @@ from smartgw.features.dns.records import KINDS, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.shadows import ShadowMonitor
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class DnsFeature(Feature):
@@ -70,7 +70,10 @@ class DnsFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.nameserver = Nameserver(
-            context.settings, context.listeners.dns, context.store, load_cluster_identity(context.settings)
+            context.settings,
+            context.listeners.dns,
+            context.store,
+            load_cluster_identity(context.settings),
         )
         self.zones_api = ZonesApi(
             lambda: self.nameserver, context.audit, lambda: context.settings.base_domains

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from smartgw.base.encryption import Encryptor
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.telemetry.problem import Finding, Severity
-from smartgw.base.vault import Encryptor
 from smartgw.control.health.events import summarize_names
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.problems import DS_MISMATCH, SIGNATURES_EXPIRING
@@ -157,7 +157,9 @@ class ZoneKeys:
         if before is None:
             return
         new = before.keys[-1]
-        propagated = new.known_at is None and await self.survey.has_propagated(version.zone, new.serial)
+        propagated = new.known_at is None and await self.survey.has_propagated(
+            version.zone, new.serial
+        )
         view = self._view(origin, before, await self.survey.parent(origin))
         after = steps.advance(before, view, self._now(), propagated=propagated)
         await self._store.put_signing(origin, before, after and self._reencrypt(origin, after))
@@ -240,7 +242,9 @@ class ZoneKeys:
         dnskey, private = generate()
         while key_tag(dnskey) in used_tags:
             dnskey, private = generate()
-        return ZoneKey(dnskey, encryptor.seal(head_key(head.origin), private), next_serial(head.serial))
+        return ZoneKey(
+            dnskey, encryptor.seal(head_key(head.origin), private), next_serial(head.serial)
+        )
 
     def _now(self) -> int:
         """Return the time, checked against NATS because a wrong clock invalidates
@@ -321,7 +325,11 @@ class SigningScheduler:
                 await self._restore_ds()
             now = self._keys.clock()
             # A check that is too far ahead was scheduled before the clock was set back.
-            due = [key for key, (at, _) in self._schedule.items() if not 0 < at - now <= _MAX_IDLE_INTERVAL]
+            due = [
+                key
+                for key, (at, _) in self._schedule.items()
+                if not 0 < at - now <= _MAX_IDLE_INTERVAL
+            ]
             for origin in due:
                 if len(self._running) >= _MAX_CONCURRENT_STEPS:
                     await asyncio.wait(self._running.values(), return_when=asyncio.FIRST_COMPLETED)

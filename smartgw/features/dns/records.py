@@ -14,7 +14,7 @@ from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Alias, Base64, Codec, stored_as
 from smartgw.control.api.models import checked_by
-from smartgw.state.desired import Draft, Entry, StateDiff, record_of
+from smartgw.state.config_state import Draft, Entry, StateDiff, record_of
 from smartgw.state.kinds import Kind
 from smartgw_dns.dnssec.signing import Signing, ZoneKey
 from smartgw_dns.zones.records import read_name
@@ -166,7 +166,8 @@ _PART: Final = Codec(ZonePart)
 def _read_head(stored: Mapping[str, Any]) -> ZoneHead:
     if ("signing" in stored) != (stored["v"] == SIGNED_HEAD_VERSION):
         raise ValueError(
-            f"signing: is required in version {SIGNED_HEAD_VERSION} and not allowed in earlier versions"
+            f"signing: is required in version {SIGNED_HEAD_VERSION} and not allowed in earlier "
+            "versions"
         )
     return _HEAD.load(stored)
 

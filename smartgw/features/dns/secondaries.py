@@ -15,7 +15,7 @@ from smartgw.features.dns.problems import SECONDARY_LAGGING
 from smartgw.features.dns.records import head_key
 from smartgw.features.dns.settings import DnsConfig, SecondaryConfig, tsig_secret
 from smartgw.features.dns.store import ZoneStore, catalog_offset
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_dns.authority import query_address
 from smartgw_dns.dns_answer import DnsAnswer
@@ -129,7 +129,9 @@ class Secondaries:
     async def query(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
         """Query each secondary of a zone, and return the answers by address."""
         targets = [item for item in self._notifiers if item.secondary.may_transfer(origin)]
-        answers = await asyncio.gather(*(query_address(item.address, name, rdtype) for item in targets))
+        answers = await asyncio.gather(
+            *(query_address(item.address, name, rdtype) for item in targets)
+        )
         return dict(zip(map(_format_address, targets), answers, strict=True))
 
     # ---- status ----
@@ -212,9 +214,15 @@ def _source_address(listen: Sequence[str], host: str) -> str | None:
     """Pick a NOTIFY source address from `dns.listen`, so that secondaries recognize it."""
     destination = ip_address(host)
     local_addresses = (ip_address(split_host_port(address)[0]) for address in listen)
-    candidates = [item for item in local_addresses if (item.version, item.is_loopback) == (destination.version, destination.is_loopback)]
+    candidates = [
+        item
+        for item in local_addresses
+        if (item.version, item.is_loopback) == (destination.version, destination.is_loopback)
+    ]
     # The one with the longest common prefix is probably in the same network.
-    return str(min(candidates, key=lambda item: int(item) ^ int(destination))) if candidates else None
+    return (
+        str(min(candidates, key=lambda item: int(item) ^ int(destination))) if candidates else None
+    )
 
 
 def _format_address(notifier: Notifier) -> str:

@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
+from smartgw.base.encryption import load_encryptor
 from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.os.listeners import DNS_TCP, DNS_UDP, ListeningSocket
@@ -21,13 +22,12 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.settings.values import Networks, split_host_port
 from smartgw.base.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.base.telemetry.problem import Finding
-from smartgw.base.vault import load_encryptor
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.features.dns.catalog import Zones
 from smartgw.features.dns.problems import GATEWAY_CLOCK_SKEW, ZONE_REJECTED, ZONES_LOADING
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import StateStore
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.dnssec.signed_zone import SignedZone
@@ -91,15 +91,22 @@ class Nameserver:
         self.responder = Responder(_cookie_secret(identity), dns.response_rate_limit, time.time)
         resolvers = [split_host_port(address) for address in dns.resolvers]
         spare_descriptors = descriptors.auxiliary_file_limit()
-        self.forwarder = Forwarder(resolvers, max_concurrent=min(MAX_CONCURRENT_QUERIES, spare_descriptors)) if resolvers else None
+        self.forwarder = (
+            Forwarder(resolvers, max_concurrent=min(MAX_CONCURRENT_QUERIES, spare_descriptors))
+            if resolvers
+            else None
+        )
         self.resolved = {"session": 0, "service": 0}
         self._server: Server | None = None
         if listeners:
             datagram, stream = (
-                [item.socket for item in listeners if item.name == name] for name in (DNS_UDP, DNS_TCP)
+                [item.socket for item in listeners if item.name == name]
+                for name in (DNS_UDP, DNS_TCP)
             )
             pairs = list(zip(datagram, stream, strict=True))
-            self._server = Server(self.responder, pairs, connections=min(MAX_TCP_CONNECTIONS, spare_descriptors))
+            self._server = Server(
+                self.responder, pairs, connections=min(MAX_TCP_CONNECTIONS, spare_descriptors)
+            )
         self._serving: asyncio.Task[None] | None = None
         self._released = False
         self._peer_keys: dict[str, Sequence[str]] = {}
@@ -170,9 +177,16 @@ class Nameserver:
             [*map(split_host_port, self.survey_resolvers)],
             partial(addresses.check_public_ip, networks=self.survey_networks),
         )
-        zone_survey = survey.ZoneSurvey(lambda: self.zones.catalog, resolver, self.query_secondaries)
+        zone_survey = survey.ZoneSurvey(
+            lambda: self.zones.catalog, resolver, self.query_secondaries
+        )
         return keys.ZoneKeys(
-            self.store, zone_survey, self.executor, self._encryptor, lambda: self._peer_keys, time.time
+            self.store,
+            zone_survey,
+            self.executor,
+            self._encryptor,
+            lambda: self._peer_keys,
+            time.time,
         )
 
     def check_soon(self, origin: bytes) -> None:
@@ -180,16 +194,22 @@ class Nameserver:
         if self._signing_scheduler is not None:
             self._signing_scheduler.check_soon(origin)
 
-    async def query_secondaries(self, origin: bytes, name: str, rdtype: str) -> dict[str, DnsAnswer]:
+    async def query_secondaries(
+        self, origin: bytes, name: str, rdtype: str
+    ) -> dict[str, DnsAnswer]:
         """Query each secondary of a zone, and return the answers by address."""
-        return {} if self.secondaries is None else await self.secondaries.query(origin, name, rdtype)
+        return (
+            {} if self.secondaries is None else await self.secondaries.query(origin, name, rdtype)
+        )
 
     def report(self) -> DnsReport:
         """Return the DNS section of this gateway's heartbeat."""
         encryptor = self._encryptor
         return DnsReport(
             notifies=() if self.secondaries is None else self.secondaries.notified,
-            vault_keys=() if encryptor is None else tuple(filter(None, (encryptor.key_id, encryptor.second))),
+            vault_keys=()
+            if encryptor is None
+            else tuple(filter(None, (encryptor.key_id, encryptor.second))),
         )
 
     def update_peers(self, reports: Iterable[GatewayReport]) -> None:
@@ -204,7 +224,10 @@ class Nameserver:
         if self.secondaries is not None:
             local_name = f"{self._settings.cluster}/{self._settings.gateway}"
             self.secondaries.notified_by_peers = {
-                address for name, item in peers.items() if name < local_name for address in item.notifies
+                address
+                for name, item in peers.items()
+                if name < local_name
+                for address in item.notifies
             }
 
     # ---- status ----
@@ -221,7 +244,11 @@ class Nameserver:
             yield Finding(ZONES_LOADING, {"waiting": self.zones.waiting})
         if errors:
             names = ", ".join(text_of(origin) for origin in sorted(errors)[:MAX_ZONES_LISTED])
-            suffix = f" and {len(errors) - MAX_ZONES_LISTED} more" if len(errors) > MAX_ZONES_LISTED else ""
+            suffix = (
+                f" and {len(errors) - MAX_ZONES_LISTED} more"
+                if len(errors) > MAX_ZONES_LISTED
+                else ""
+            )
             facts = {"count": len(errors), "zones": names + suffix, "why": errors[min(errors)]}
             yield Finding(ZONE_REJECTED, facts)
         parts = [part for part in (self.secondaries, self._signing_scheduler) if part is not None]

@@ -25,7 +25,7 @@ from smartgw.features.dns.records import (
     part_key,
     part_name,
 )
-from smartgw.state.desired import ConfigState, Skipped, Stored
+from smartgw.state.config_state import ConfigState, Skipped, Stored
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw.state.jetstream import MAX_MESSAGE_BYTES
 from smartgw.state.kinds import encode
@@ -127,7 +127,9 @@ class ZoneStore:
             raise EditRefused(ZoneRule.ZONE_TOO_LARGE, zone.origin)
         written = await self._write(zone.origin, parts)
         try:
-            stored = await self.state_store.write(head, 0 if stored_head is None else stored_head.revision)
+            stored = await self.state_store.write(
+                head, 0 if stored_head is None else stored_head.revision
+            )
         except (Conflict, StateUnavailable) as error:
             # Keep the parts if the head may have been stored (or if this task is canceled).
             if not (isinstance(error, StateUnavailable) and error.sent):
@@ -155,9 +157,16 @@ class ZoneStore:
         """
         stored_head = self.state_store.state.stored(head_key(origin))
         head = _head(stored_head)
-        if stored_head is None or head is None or head.signing != before or at not in (None, head.serial):
+        if (
+            stored_head is None
+            or head is None
+            or head.signing != before
+            or at not in (None, head.serial)
+        ):
             raise Conflict(0 if stored_head is None else stored_head.revision)
-        if (version := self.zones.version(origin)) is not None and version.is_rolled_back_by(stored_head):
+        if (version := self.zones.version(origin)) is not None and version.is_rolled_back_by(
+            stored_head
+        ):
             raise Conflict(stored_head.revision)
         if after == before:
             return
@@ -322,7 +331,8 @@ class ZoneStore:
         except TimeoutError:
             # The change is stored and will be applied eventually.
             _log.warning(
-                "zones: a stored change has not been applied on this gateway after %g s", APPLY_TIMEOUT
+                "zones: a stored change has not been applied on this gateway after %g s",
+                APPLY_TIMEOUT,
             )
 
 

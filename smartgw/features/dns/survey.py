@@ -7,7 +7,7 @@ from typing import Final
 
 from smartgw_dns.authority import LOCAL_SERVER_NAME, NameServerClient
 from smartgw_dns.dns_answer import DnsAnswer
-from smartgw_dns.dnssec.signed_zone import matches, local_parent_zone
+from smartgw_dns.dnssec.signed_zone import local_parent_zone, matches
 from smartgw_dns.dnssec.signing import ParentView
 from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.edits import is_higher
@@ -60,7 +60,10 @@ class ZoneSurvey:
         entry = parent_zone.entries.get(origin)
         ds = (entry and entry.get(DS)) or RRset(DS, 0, ())
         local_answer = DnsAnswer(authoritative=parent_zone.known, ds=ds.rdatas, ds_ttl=ds.ttl)
-        return {LOCAL_SERVER_NAME: local_answer, **await self._query_secondaries(parent_zone.origin, name, "DS")}
+        return {
+            LOCAL_SERVER_NAME: local_answer,
+            **await self._query_secondaries(parent_zone.origin, name, "DS"),
+        }
 
 
 def parent_view(
@@ -76,7 +79,9 @@ def parent_view(
         {server: matched_keys.get(server) for server in answers},
         max((response.ds_ttl for response in answered.values()), default=0),
         ours=LOCAL_SERVER_NAME in answers,
-        foreign=any(response.ds and not matched_keys[server] for server, response in answered.items()),
+        foreign=any(
+            response.ds and not matched_keys[server] for server, response in answered.items()
+        ),
     )
 
 

@@ -16,13 +16,13 @@ from smartgw.base.hostnames import WILDCARD
 from smartgw.control.api import models
 from smartgw.control.api.models import Model, NextCursor, Page, Time
 from smartgw.control.api.operations import (
-    OperationScope,
     Access,
     BoundOperation,
     Call,
-    OperationHandler,
     Endpoints,
     Operation,
+    OperationHandler,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
@@ -61,8 +61,8 @@ from smartgw.features.domains.records import (
     get_claim,
 )
 from smartgw.proxy.auth.jwt import Role
-from smartgw.state.desired import ConfigState
-from smartgw.state.interface import Conflict, StateStore, NameTaken, StateUnavailable
+from smartgw.state.config_state import ConfigState
+from smartgw.state.interface import Conflict, NameTaken, StateStore, StateUnavailable
 from smartgw.state.kinds import Record
 from smartgw.state.service import reserved_names
 from smartgw_hosts.protocol.ids import check_app_id
@@ -473,7 +473,9 @@ class Domains(Endpoints, tag="domains"):
             )
         except NameRefused as rejection:
             details = {"cause": rejection.reason.value}
-            raise ApiError(400, "bad_domain", str(rejection), parameter="domain", extra_fields=details) from None
+            raise ApiError(
+                400, "bad_domain", str(rejection), parameter="domain", extra_fields=details
+            ) from None
         return app_id, domain
 
     def _json(self, state: ConfigState, claim: DomainClaim) -> dict[str, Any]:
@@ -491,7 +493,11 @@ class Domains(Endpoints, tag="domains"):
             # Report a released domain as taken too, if another app now has it.
             taken = name_holder(state, claim.domain) not in (None, claim.app_id)
             claim = replace(claim, taken=claim.taken or taken)
-        due = None if watcher is None else watcher.next_check_at(domain_key(claim.domain, claim.app_id))
+        due = (
+            None
+            if watcher is None
+            else watcher.next_check_at(domain_key(claim.domain, claim.app_id))
+        )
         return {
             "domain": claim.domain,
             "app_id": claim.app_id,
@@ -545,7 +551,9 @@ class Domains(Endpoints, tag="domains"):
             missing = [name for name, result in claim.looks if result.finding != PROVEN]
             advice = hints.hint(finding, proof, records)
             # After a DNS fix, one cluster sees the change before the others.
-            prefix = f"verified by {' and '.join(verified)}, but not yet by {' and '.join(missing)}: "
+            prefix = (
+                f"verified by {' and '.join(verified)}, but not yet by {' and '.join(missing)}: "
+            )
             return prefix + advice if verified else advice
         if claim.state is ClaimState.PROVEN and claim.mapped:
             return "ownership is proven, but another app has the domain; claim it again for details"
@@ -608,7 +616,9 @@ async def _load_public_suffixes() -> None:
     await asyncio.to_thread(is_public_suffix, "com")
 
 
-def _for_sessions(operation: Operation, handler: OperationHandler, metering: Metering) -> BoundOperation:
+def _for_sessions(
+    operation: Operation, handler: OperationHandler, metering: Metering
+) -> BoundOperation:
     """Allow sessions to call an operation, charging each call as one DNS query."""
 
     async def metered_handler(call: Call) -> Reply | web.StreamResponse:

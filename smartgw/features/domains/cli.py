@@ -7,10 +7,10 @@ from typing import Any, Final
 
 from smartgw.cli.client import (
     GATEWAY_OPTIONS,
-    LONG_TIMEOUT,
     GATEWAY_SELECTION_HELP,
-    ApiResponse,
+    LONG_TIMEOUT,
     ApiClient,
+    ApiResponse,
     action,
     connect,
     response_body,
@@ -18,7 +18,7 @@ from smartgw.cli.client import (
     suggestion,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import listing, print_result, print_lines
+from smartgw.cli.output import listing, print_lines, print_result
 from smartgw.cli.parser import Command, argument
 
 EXAMPLES = f"""\
@@ -181,7 +181,11 @@ def _wait(
     while True:
         for domain, claim in latest.items():
             text = " ".join(_status_lines(claim))
-            if not args.json and printed.get(domain) != text and (claim["served"] or claim["checks"]):
+            if (
+                not args.json
+                and printed.get(domain) != text
+                and (claim["served"] or claim["checks"])
+            ):
                 print_lines([f"{time.strftime('%H:%M:%S')}  {text}"])
                 printed[domain] = text
         missing = [domain for domain, claim in latest.items() if not claim["served"]]
@@ -229,7 +233,9 @@ def _instructions(domains: Sequence[Mapping[str, Any]], *, show_all: bool) -> It
                     "ALIAS, or CNAME if your provider allows it", "Name", "@", claim["target"]
                 )
             else:
-                yield from _record_lines("CNAME", "Name", domain.removesuffix(f".{zone}"), claim["target"])
+                yield from _record_lines(
+                    "CNAME", "Name", domain.removesuffix(f".{zone}"), claim["target"]
+                )
         elif not show_all:
             yield (
                 "  If the site is live elsewhere or behind a CDN, see: smartgw domains show "
@@ -252,7 +258,8 @@ def _status_lines(claim: Mapping[str, Any]) -> Iterator[str]:
         yield f"{domain} is served by {claim['app_id']}"
     elif claim["served"]:
         yield (
-            f"{domain} is still served by {claim['app_id']}, but its proof is missing: {claim['hint']}"
+            f"{domain} is still served by {claim['app_id']}, but its proof is missing: "
+            f"{claim['hint']}"
         )
     elif claim["checks"]:
         yield f"{domain} is {state}: {claim['hint'] or 'nothing is missing'}"
@@ -268,7 +275,10 @@ def _iter_domains(api: ApiClient, app: str | None) -> Iterator[dict[str, Any]]:
 def _list(args: argparse.Namespace) -> int:
     api = connect(args)
     domains = list(_iter_domains(api, args.app))
-    rows = [(claim["domain"], claim["app_id"], claim["state"], claim["hint"] or "-") for claim in domains]
+    rows = [
+        (claim["domain"], claim["app_id"], claim["state"], claim["hint"] or "-")
+        for claim in domains
+    ]
     empty_message = "No custom domains. To add one, run: smartgw domains create DOMAIN --app APP"
     lines = listing(("DOMAIN", "APP", "STATE", "MISSING"), rows, empty_message)
     return print_result(args, {"domains": domains}, lines) or api.report_unreachable("domains")

@@ -15,7 +15,7 @@ from smartgw.features.domains.api import Domains
 from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
 from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS
 from smartgw.features.domains.settings import DomainsConfig
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.service import reserved_names
 from smartgw_hosts.protocol import addresses
 

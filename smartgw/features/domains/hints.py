@@ -26,7 +26,9 @@ class ProofRecord:
     text: str
 
 
-def expected_records(domain: str, app_id: str, token: str, base: str, zone: str) -> tuple[ProofRecord, ...]:
+def expected_records(
+    domain: str, app_id: str, token: str, base: str, zone: str
+) -> tuple[ProofRecord, ...]:
     """Return the records that can prove a domain, simplest first. Any one of them is enough."""
     name = proof_domain(domain)
     txt = ProofRecord(
@@ -111,16 +113,25 @@ def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecor
             )
         case ProofFailure.HTTP_ANSWER:
             return (
-                f"{expected_record.name} returned {seen}: make it return 200 with the expected file content"
+                f"{expected_record.name} returned {seen}: make it return 200 with the expected "
+                "file content"
             )
         case ProofFailure.HTTP_UNREACHABLE:
-            return f"no web server answers for {expected_record.name} ({seen}): start it, or {_txt_instruction(records)}"
+            return (
+                f"no web server answers for {expected_record.name} ({seen}): start it, or "
+                f"{_txt_instruction(records)}"
+            )
         case ProofFailure.ADDRESS_REFUSED:
-            return f"the domain resolves to {seen}, which is not a public address: {_txt_instruction(records)}"
+            return (
+                f"the domain resolves to {seen}, which is not a public address: "
+                f"{_txt_instruction(records)}"
+            )
 
 
 def _txt_instruction(records: Sequence[ProofRecord]) -> str:
-    return _instruction(next((record for record in records if record.proof is DomainProof.TXT), records[0]))
+    return _instruction(
+        next((record for record in records if record.proof is DomainProof.TXT), records[0])
+    )
 
 
 def _instruction(record: ProofRecord) -> str:

@@ -67,13 +67,17 @@ class ClaimLifecycle:
         return ended and now >= self.since + RETENTION_SECONDS
 
 
-def request(claim: ClaimLifecycle | None, now: float, token: str, *, mapped: bool, held: bool = False) -> ClaimLifecycle:
+def request(
+    claim: ClaimLifecycle | None, now: float, token: str, *, mapped: bool, held: bool = False
+) -> ClaimLifecycle:
     """Return a claim's state after an app requests its domain.
 
     `token` is used if the claim needs a new one. `held` means that another app keeps the domain.
     """
     if claim is None or claim.is_deletable(now):
-        return ClaimLifecycle(state=ClaimState.PENDING, mapped=mapped, since=now, next_check=now, token=token)
+        return ClaimLifecycle(
+            state=ClaimState.PENDING, mapped=mapped, since=now, next_check=now, token=token
+        )
     if claim.state in ENDED_STATES:
         return ClaimLifecycle(
             state=ClaimState.PENDING,
@@ -110,7 +114,12 @@ def apply_check(
         state = ClaimState.ACTIVE if claim.mapped and not held else ClaimState.PROVEN
         since = claim.since if state is claim.state else now
         return replace(
-            claim, state=state, since=since, next_check=now + DAY, failed_checks=0, proof=proof or claim.proof
+            claim,
+            state=state,
+            since=since,
+            next_check=now + DAY,
+            failed_checks=0,
+            proof=proof or claim.proof,
         )
     if claim.is_deletable(now):
         return None
@@ -160,21 +169,29 @@ def resume(claim: ClaimLifecycle, now: float) -> ClaimLifecycle:
             due += steps * pause
         return replace(claim, next_check=due, failed_checks=failed_checks)
     interval = HOUR if claim.state is ClaimState.FAILING else DAY
-    return replace(claim, next_check=claim.since + interval * max(1, -(-(now - claim.since) // interval)))
+    return replace(
+        claim, next_check=claim.since + interval * max(1, -(-(now - claim.since) // interval))
+    )
 
 
-def _back_off(claim: ClaimLifecycle, now: float, *, missing: bool, requested: bool = False) -> ClaimLifecycle:
+def _back_off(
+    claim: ClaimLifecycle, now: float, *, missing: bool, requested: bool = False
+) -> ClaimLifecycle:
     end = claim.since + GRACE_SECONDS
     if missing and now >= end:
         return replace(claim, state=ClaimState.EXPIRED, since=now, next_check=None)
     failed_checks = 1 if requested else claim.failed_checks + 1
     due = now + _backoff(failed_checks)
-    return replace(claim, failed_checks=failed_checks, next_check=due if now >= end else min(due, end))
+    return replace(
+        claim, failed_checks=failed_checks, next_check=due if now >= end else min(due, end)
+    )
 
 
 def _backoff(failed_checks: int) -> float:
     """Return the backoff interval after this many failed checks."""
-    return min(MAX_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * BACKOFF_FACTOR ** min(failed_checks - 1, 50))
+    return min(
+        MAX_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * BACKOFF_FACTOR ** min(failed_checks - 1, 50)
+    )
 
 
 # ---- a domain that another app has (7.8) ----

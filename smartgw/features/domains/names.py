@@ -50,13 +50,15 @@ def canonical_domain(text: str, reserved: Reserved, is_public_suffix: Callable[[
         )
     if _parses_as_address(text):
         raise NameRefused(
-            DomainNameError.IP_ADDRESS, f"{text!a} is an IP address, or browsers would parse it as one"
+            DomainNameError.IP_ADDRESS,
+            f"{text!a} is an IP address, or browsers would parse it as one",
         )
     wildcard = WILDCARD if text.startswith(WILDCARD) else ""
     name = _labels(text.removeprefix(wildcard).removesuffix("."))
     if len(wildcard + name) > HOSTNAME_BYTES:
         raise NameRefused(
-            DomainNameError.BAD_NAME, f"the domain is longer than {HOSTNAME_BYTES} bytes as A-labels"
+            DomainNameError.BAD_NAME,
+            f"the domain is longer than {HOSTNAME_BYTES} bytes as A-labels",
         )
     tld = name.rpartition(".")[2]
     if tld in SPECIAL_USE:
@@ -76,7 +78,8 @@ def canonical_domain(text: str, reserved: Reserved, is_public_suffix: Callable[[
         )
     if is_public_suffix(name):
         raise NameRefused(
-            DomainNameError.PUBLIC_SUFFIX, f"{name} is a public suffix; use a domain registered under it"
+            DomainNameError.PUBLIC_SUFFIX,
+            f"{name} is a public suffix; use a domain registered under it",
         )
     return wildcard + name
 

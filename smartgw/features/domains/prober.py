@@ -58,7 +58,10 @@ async def fetch(check: FileCheck, resolve: Resolve, check_address: AddressCheck)
 
     # Creating an SSL context here would block the event loop for tens of milliseconds.
     connector = aiohttp.TCPConnector(
-        force_close=True, resolver=DelegatingResolver(resolve_allowed), use_dns_cache=False, ssl=False
+        force_close=True,
+        resolver=DelegatingResolver(resolve_allowed),
+        use_dns_cache=False,
+        ssl=False,
     )
     async with aiohttp.ClientSession(
         connector=connector,
@@ -193,7 +196,9 @@ class ProofProber:
         if finding.verdict is not ProofVerdict.GONE or claim.proof is not None:
             return finding
         texts = {
-            wrong_name: [t for a in (await self._query(wrong_name, "TXT"))[1].values() for t in a.texts]
+            wrong_name: [
+                t for a in (await self._query(wrong_name, "TXT"))[1].values() for t in a.texts
+            ]
             for wrong_name in proofs.wrong_names(claim.domain, zone, DomainProof.TXT)
             if len(wrong_name) <= HOSTNAME_BYTES
         }
@@ -274,7 +279,9 @@ class ProofProber:
         """Return whether a domain resolves to the gateways, which cannot serve its proof file."""
         domain_addresses = set(await self._resolver.addresses(claim.domain))
         for base in self._bases():
-            gateway_addresses = await self._resolver.addresses(proofs.cname_target(claim.token, base))
+            gateway_addresses = await self._resolver.addresses(
+                proofs.cname_target(claim.token, base)
+            )
             if domain_addresses and domain_addresses <= set(gateway_addresses):
                 return True
         return False

@@ -159,7 +159,9 @@ def evaluate_servers(token: str, answers: Mapping[str, DnsAnswer]) -> ProofFindi
     responses = {server: answer for server, answer in answers.items() if answer.is_definitive}
     if not responses:
         return _unclear(ProofFailure.NO_ANSWER, ", ".join(sorted(answers)))
-    missing = [server for server, answer in responses.items() if not _has_token(token, answer.texts)]
+    missing = [
+        server for server, answer in responses.items() if not _has_token(token, answer.texts)
+    ]
     if not missing:
         return None
     if len(missing) < len(responses):
@@ -254,7 +256,9 @@ class AliasCheck:
         if self._reserved.has_hostname(target):
             proof_suffixes = tuple(f".{PROOF_LABEL}{zone}" for zone in self._reserved.zones)
             is_claim_target = target.endswith(proof_suffixes)
-            return _gone(ProofFailure.OTHER_VALUE if is_claim_target else ProofFailure.SHARED_TARGET, target)
+            return _gone(
+                ProofFailure.OTHER_VALUE if is_claim_target else ProofFailure.SHARED_TARGET, target
+            )
         if target in self._visited or len(self._visited) >= MAX_ALIASES:
             return _gone(ProofFailure.LOOP, target)
         self._visited.add(target)

@@ -22,11 +22,11 @@ from smartgw.features.apps.queries import (
     serving_app,
 )
 from smartgw.features.apps.records import APPS, app_key
-from smartgw.features.domains.lifecycle import SERVED, ClaimState, ClaimLifecycle
+from smartgw.features.domains.lifecycle import SERVED, ClaimLifecycle, ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
 from smartgw.routing.policy import AppState
 from smartgw.routing.table import domain_id
-from smartgw.state.desired import ConfigState, Draft, Entry, record_of
+from smartgw.state.config_state import ConfigState, Draft, Entry, record_of
 from smartgw.state.kinds import Kind, claims_of
 
 DOMAINS: Final = "domains"
@@ -68,7 +68,9 @@ _Check = Annotated[
     ClusterCheck,
     stored_as(
         _StoredCheck,
-        load=lambda stored: ClusterCheck(stored.at, stored.proof, ProofFinding(stored.verdict, stored.reason, stored.seen)),
+        load=lambda stored: ClusterCheck(
+            stored.at, stored.proof, ProofFinding(stored.verdict, stored.reason, stored.seen)
+        ),
         dump=lambda check: _StoredCheck.model_construct(
             at=check.at, proof=check.proof, **asdict(check.finding)
         ),

@@ -24,29 +24,34 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import app_key
 from smartgw.features.domains import hints, lifecycle
-from smartgw.features.domains.lifecycle import ClaimState, ClaimLifecycle
+from smartgw.features.domains.lifecycle import ClaimLifecycle, ClaimState
 from smartgw.features.domains.names import proof_domain
-from smartgw.features.domains.prober import ProofProber, CheckResult
+from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw.features.domains.problems import DOMAIN_UNVERIFIED
-from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofVerdict, combine_verdicts
+from smartgw.features.domains.proofs import (
+    DomainProof,
+    ProofFailure,
+    ProofVerdict,
+    combine_verdicts,
+)
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
 from smartgw.features.domains.records import (
     DOMAINS,
     MAX_SEEN_CHARS,
     PROBERS,
+    ClusterCheck,
     DomainClaim,
     DomainProber,
-    ClusterCheck,
     domain_key,
     prober_key,
     suspended_holder,
 )
 from smartgw.features.domains.scheduler import FairSlots
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import (
     Conflict,
-    StateStore,
     NameTaken,
+    StateStore,
     StateUnavailable,
     authorship,
     without_authorship,
@@ -136,7 +141,9 @@ class DomainWatcher:
 
     def status(self) -> dict[str, Any]:
         """Return the domains section of the status. `missing` counts domains not yet served."""
-        names = {self._watched[key].record.domain for key in islice(self._missing, MAX_DOMAINS_LISTED)}
+        names = {
+            self._watched[key].record.domain for key in islice(self._missing, MAX_DOMAINS_LISTED)
+        }
         return {
             "claims": len(self._watched),
             "missing": len(self._missing),
@@ -154,7 +161,9 @@ class DomainWatcher:
                 continue
             zone = claim.zone or registered_domain(proof_domain(claim.domain))
             records = hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone)
-            reason, _, fix = hints.hint(failures[0].finding, failures[0].proof, records).partition(": ")
+            reason, _, fix = hints.hint(failures[0].finding, failures[0].proof, records).partition(
+                ": "
+            )
             facts = {"domain": claim.domain, "app": claim.app_id, "why": reason}
             facts["next"] = fix[:1].upper() + fix[1:]
             yield Finding(DOMAIN_UNVERIFIED, facts, Subject(SubjectKind.DOMAIN, claim.domain))
@@ -187,7 +196,11 @@ class DomainWatcher:
     def cooldown(self, key: str) -> float:
         """Return the seconds until a check of this claim may be requested again."""
         watched = self._watched.get(key)
-        return 0.0 if watched is None else watched.checked + lifecycle.MIN_CHECK_INTERVAL - self._clock()
+        return (
+            0.0
+            if watched is None
+            else watched.checked + lifecycle.MIN_CHECK_INTERVAL - self._clock()
+        )
 
     async def check(self, key: str) -> None:
         """Check a claim now, after its owner changed the DNS. Raises StateUnavailable."""
@@ -197,7 +210,9 @@ class DomainWatcher:
             holder = self._slot_holder(watched.record.app_id)
             async with self._requested.setdefault(holder, asyncio.Semaphore(MAX_REQUESTED)):
                 planned = watched.due
-                self._schedule_next(key, planned, await self.run_check(watched.record, requested=True))
+                self._schedule_next(
+                    key, planned, await self.run_check(watched.record, requested=True)
+                )
 
     async def stop(self) -> None:
         """Stop all checks."""
@@ -267,7 +282,10 @@ class DomainWatcher:
     def _drop(self, key: str, claim: DomainClaim) -> None:
         del self._watched[key]
         self._missing.discard(key)
-        for index, name in ((self._keys_by_app, claim.app_id), (self._keys_by_domain, claim.domain)):
+        for index, name in (
+            (self._keys_by_app, claim.app_id),
+            (self._keys_by_domain, claim.domain),
+        ):
             index[name].discard(key)
             if not index[name]:
                 del index[name]
@@ -276,7 +294,9 @@ class DomainWatcher:
         """Return whether another cluster disagrees with this one, which calls for a recheck."""
         verdicts = {cluster: check.finding.verdict for cluster, check in claim.looks}
         local_verdict = verdicts.get(self._cluster)
-        return local_verdict is not None and any(verdict is not local_verdict for verdict in verdicts.values())
+        return local_verdict is not None and any(
+            verdict is not local_verdict for verdict in verdicts.values()
+        )
 
     def _wake_other_claims(self, released_record: DomainClaim) -> None:
         """Immediately check the other claims to a domain that has just been released."""
@@ -326,7 +346,9 @@ class DomainWatcher:
             if self._watched and now >= self._present_until:
                 await self._announce_presence(now)
             self._start_due(now)
-            wait = max(BATCH_PAUSE_SECONDS, self._due[0][0] - now) if self._due else MAX_SLEEP_SECONDS
+            wait = (
+                max(BATCH_PAUSE_SECONDS, self._due[0][0] - now) if self._due else MAX_SLEEP_SECONDS
+            )
             try:
                 async with asyncio.timeout(min(wait, MAX_SLEEP_SECONDS)):
                     await self._wake.wait()
@@ -351,7 +373,9 @@ class DomainWatcher:
             if watched is None or watched.due > now or key in self._running:
                 self._slots.release(holder)
             else:
-                self._running[key] = asyncio.create_task(self._run_scheduled(holder, key), name="domain")
+                self._running[key] = asyncio.create_task(
+                    self._run_scheduled(holder, key), name="domain"
+                )
 
     def _slot_holder(self, app_id: str) -> str:
         """Return the holder that a check is charged to: the tenant, or the app if it has none."""
@@ -386,7 +410,11 @@ class DomainWatcher:
             if watched is not None:
                 watched.due = started
                 assigned = self._is_assigned(key, watched.record)
-                due = await self.run_check(watched.record) if assigned else self._clock() + lifecycle.DAY
+                due = (
+                    await self.run_check(watched.record)
+                    if assigned
+                    else self._clock() + lifecycle.DAY
+                )
         except StateUnavailable:
             due = self._clock() + RETRY_SECONDS
         except Exception as error:  # one domain's failure must not stop the other checks
@@ -409,7 +437,9 @@ class DomainWatcher:
         Raises StateUnavailable if a new result cannot be stored.
         """
         key = domain_key(claim.domain, claim.app_id)
-        if claim.state in lifecycle.ENDED_STATES or _is_app_deleted(claim.app_id, self._store.state):
+        if claim.state in lifecycle.ENDED_STATES or _is_app_deleted(
+            claim.app_id, self._store.state
+        ):
             return await self._end_claim(key)
         started = self._clock()
         result = await self._prober.check(claim)
@@ -427,7 +457,9 @@ class DomainWatcher:
                 # Another gateway has stored a newer result since this check began.
                 return now + RETRY_SECONDS
             record = self._with_result(before, result, now)
-            verdict = combine_verdicts((cluster_check.finding.verdict for _, cluster_check in record.looks), self._quorum())
+            verdict = combine_verdicts(
+                (cluster_check.finding.verdict for _, cluster_check in record.looks), self._quorum()
+            )
             activates = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
             holder = suspended_holder(self._store.state, before)
             if activates and holder not in (None, claim.app_id):
@@ -439,7 +471,10 @@ class DomainWatcher:
                 continue
             existing = self._watched.get(key)
             after = lifecycle.apply_check(
-                replace(before.life, failed_checks=0 if existing is None else existing.life.failed_checks),
+                replace(
+                    before.life,
+                    failed_checks=0 if existing is None else existing.life.failed_checks,
+                ),
                 now,
                 verdict,
                 proof=result.proof,
@@ -529,7 +564,9 @@ class DomainWatcher:
                     return None
                 if orphan and (claim.token or claim.state not in lifecycle.ENDED_STATES):
                     after = lifecycle.release(claim.life, now, app_deleted=True)
-                    updated = replace(claim, state=after.state, since=after.since, token=after.token)
+                    updated = replace(
+                        claim, state=after.state, since=after.since, token=after.token
+                    )
                     await self._store.write(updated, stored.revision)
                     claim = updated
                 return claim.since + lifecycle.RETENTION_SECONDS

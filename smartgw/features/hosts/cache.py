@@ -15,7 +15,14 @@ from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from smartgw.features.hosts.problems import HOSTS_FROM_CACHE
 from smartgw.features.hosts.recording import Recording
 from smartgw.state.disk.bundle import SAFE_INTEGERS, SignedFormat, malformed
-from smartgw.state.disk.folder import FileKind, StateFolder, SnapshotWriter, Stamp, check_stamp, stamp_of
+from smartgw.state.disk.folder import (
+    FileKind,
+    SnapshotWriter,
+    Stamp,
+    StateFolder,
+    check_stamp,
+    stamp_of,
+)
 from smartgw.state.problems import DISK_FULL
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey
@@ -126,7 +133,12 @@ class HostsFolder(StateFolder):
 
     def __init__(self, path: Path, cluster: str, seed_file: Path | None = None) -> None:
         consequence = "hosts will be rediscovered through NATS"
-        names = FileKind(name="snapshot", prefix="", max_bytes=HOST_SNAPSHOT_FORMAT.max_bytes, consequence=consequence)
+        names = FileKind(
+            name="snapshot",
+            prefix="",
+            max_bytes=HOST_SNAPSHOT_FORMAT.max_bytes,
+            consequence=consequence,
+        )
         super().__init__(path, names, seed_file)
         self._cluster = cluster
 
@@ -135,7 +147,9 @@ class HostsFolder(StateFolder):
         key = self.identity().public_key
         min_generation = self._read_generation()[0]
         contents = self._load(
-            lambda: decode(self._read(self.name), cluster=self._cluster, key=key, min_generation=min_generation)
+            lambda: decode(
+                self._read(self.name), cluster=self._cluster, key=key, min_generation=min_generation
+            )
         )
         if contents is not None:
             self.generation = contents.generation
@@ -283,7 +297,9 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
             record.version,
             http2=record.http2,
         )
-        resolved = self._resolver.cached_addresses(parse_address(record.address).host, record.host_id)
+        resolved = self._resolver.cached_addresses(
+            parse_address(record.address).host, record.host_id
+        )
         return KnownHost(record.host_id, record.boot, description, resolved)
 
 
@@ -365,7 +381,9 @@ class DiscoveryState:
 
     def routed(self) -> list[str]:
         """Return the ids of the announced hosts that are healthy."""
-        return [record.host_id for record in self.pool.records() if record.state is HostState.HEALTHY]
+        return [
+            record.host_id for record in self.pool.records() if record.state is HostState.HEALTHY
+        ]
 
     def can_serve(self) -> bool:
         """Return whether restored hosts are available, so that the gateway can start

@@ -9,10 +9,10 @@ from typing import Final
 
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, RejectionReason, MessageKind
+from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageKind, RejectionReason
 from smartgw_hosts.registry.grants import Grant, partition_apps
 from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
-from smartgw_hosts.tunnel.opening import TunnelHandshake
+from smartgw_hosts.tunnel.handshake import TunnelHandshake
 
 TunnelId = tuple[str, int]
 """A replica ID and the tunnel's number within that replica."""
@@ -96,7 +96,10 @@ class TunneledHosts:
         """Return the hosts that have tunnels or are expected, for the next generation."""
         hosts = self._hosts.values()
         handshakes = (host.handshake for host in hosts if host.tunnels or host.expected_until)
-        return [KnownHost(entry.claims.host_id, entry.claims.boot, entry.description) for entry in handshakes]
+        return [
+            KnownHost(entry.claims.host_id, entry.claims.boot, entry.description)
+            for entry in handshakes
+        ]
 
     def expect(self, known: KnownHost, grant: Grant, now: float, timeout: float) -> None:
         """Add a host that had tunnels to the previous generation.
@@ -154,7 +157,9 @@ class TunneledHosts:
             host = self._hosts[claims.host_id] = _Host(handshake, record)
         return host
 
-    def add_tunnel(self, tunnel: TunnelId, handshake: TunnelHandshake, grant: Grant, now: float) -> None:
+    def add_tunnel(
+        self, tunnel: TunnelId, handshake: TunnelHandshake, grant: Grant, now: float
+    ) -> None:
         """Add a tunnel. The host description with the highest boot and sequence number wins."""
         claims, host = handshake.claims, self._get_or_create_host(handshake, now)
         before = host.handshake.claims
@@ -250,7 +255,10 @@ class TunneledHosts:
         apps, refused = partition_apps(description.apps, grant)
         if isinstance(grant, RejectionReason):
             reason = str(grant)
-        elif not (host.tunnels or host.expected_until) and now >= host.lost_at + self._reconnect_timeout:
+        elif (
+            not (host.tunnels or host.expected_until)
+            and now >= host.lost_at + self._reconnect_timeout
+        ):
             graceful = host.last_end == "drained"
             reason = "left" if graceful else "tunnels_lost"
             detail = "" if graceful else "check the host's log to see why it has not reconnected"

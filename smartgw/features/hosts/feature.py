@@ -39,8 +39,8 @@ from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.proxy.worker import topics
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import RECONNECT_SECONDS
-from smartgw.state.bus import outage_findings
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.nats_connection import outage_findings
 from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, KnownHost
@@ -189,7 +189,9 @@ class HostsFeature(Feature):
                 await asyncio.sleep(0)
                 since = time.monotonic()
         refused = self._rejection_counts()
-        if forged := self._forged.increase(sum(refused.get(reason, 0) for reason in _FORGERY_REASONS), now):
+        if forged := self._forged.increase(
+            sum(refused.get(reason, 0) for reason in _FORGERY_REASONS), now
+        ):
             faults.append(Finding(FORGED_MESSAGES, {"count": forged}))
         return faults
 
@@ -199,7 +201,9 @@ class HostsFeature(Feature):
             "state": self.state.status(),
             "discovery": {
                 "messages": self.context.nats_client.counters["messages"],
-                "refused": {reason: count for reason, count in self._rejection_counts().items() if count},
+                "refused": {
+                    reason: count for reason, count in self._rejection_counts().items() if count
+                },
             },
             **await host_sections(self.known.all()),
         }

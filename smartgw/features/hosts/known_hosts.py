@@ -87,7 +87,9 @@ class KnownHosts:
             self.apply_announced([record], [])
 
     def _forget_drains(self, removed: Sequence[str]) -> None:
-        self.drained.difference_update(entry for entry in removed if entry not in self._shared_drains)
+        self.drained.difference_update(
+            entry for entry in removed if entry not in self._shared_drains
+        )
 
     def apply_announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply host changes and removals reported through NATS."""
@@ -102,16 +104,24 @@ class KnownHosts:
     def apply_tunneled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply changes and removals of tunneled hosts."""
         # The address that a tunneled host reports is the gateway's, so it must not be dialed.
-        routing_updates = [replace(self._update(entry), address=TUNNEL, resolved=()) for entry in updates]
+        routing_updates = [
+            replace(self._update(entry), address=TUNNEL, resolved=()) for entry in updates
+        ]
         self._route([replace(entry, address="") for entry in updates], routing_updates, removed)
         self._forget_drains(removed)
-        if apply_announced := [entry for entry in map(self._pool.record, removed) if entry is not None]:
+        if apply_announced := [
+            entry for entry in map(self._pool.record, removed) if entry is not None
+        ]:
             self.apply_announced(apply_announced, [])
 
     def _for_display(self, records: list[HostRecord]) -> list[HostRecord]:
         if self.discovery is not None:
             records = self.discovery.clock_skew.status_records(records, time.monotonic())
-        return [with_drain_state(record, self.drained) for record in records] if self.drained else records
+        return (
+            [with_drain_state(record, self.drained) for record in records]
+            if self.drained
+            else records
+        )
 
 
 # Reasons for which all connections to an unhealthy host are closed (contract 1.4).

@@ -107,7 +107,9 @@ class HostMonitor:
         healthy, known = self._healthy.shard(app_id), self._known.shard(app_id)
         return healthy.get(app_id, 0), known.get(app_id, 0)
 
-    def apply_changes(self, updates: Iterable[HostRecord], removed: Iterable[str], now: float) -> None:
+    def apply_changes(
+        self, updates: Iterable[HostRecord], removed: Iterable[str], now: float
+    ) -> None:
         """Apply changed and removed hosts. `now` is monotonic."""
         for record in updates:
             before = self._hosts.get(record.host_id)
@@ -216,8 +218,12 @@ class HostMonitor:
             for app_id in missed
             if app_id not in self._known and app_id not in self._unserved
         }
-        overdue = (app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS)
-        if never_served := sorted(app_id for app_id in overdue if expected(app_id) and owns(app_id)):
+        overdue = (
+            app_id for app_id, since in self._missed.items() if now - since >= RESTART_SECONDS
+        )
+        if never_served := sorted(
+            app_id for app_id in overdue if expected(app_id) and owns(app_id)
+        ):
             yield self._never_served_finding(never_served, without_host, peers=peers)
 
     def _apps_of(self, host_id: str) -> Sequence[str]:
@@ -271,7 +277,9 @@ class HostMonitor:
                 yield Finding(HOST_UNVERIFIED, facts, subject, severity, apps=apps)
                 continue
             reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in group})
-            addresses = sorted(entry.address.partition("://")[2] for entry in group if entry.address)
+            addresses = sorted(
+                entry.address.partition("://")[2] for entry in group if entry.address
+            )
             # Hosts that have never been verified are excluded from the total.
             unverified_count = sum(entry.verified_at is None for entry in self._unhealthy.values())
             facts |= {

@@ -76,7 +76,9 @@ class Recording:
             if self._pool is None or entry[1] < self._snapshot_at:
                 self.counters["lost"] += 1
                 return
-            snapshot = event_log.begin_entry(self._pool, entry[1], time.time(), self._snapshot_reason)
+            snapshot = event_log.begin_entry(
+                self._pool, entry[1], time.time(), self._snapshot_reason
+            )
             self._snapshot_reason = ""
             self._queue.append(snapshot)
         elif len(self._queue) >= MAX_QUEUED_INPUTS:
@@ -154,7 +156,9 @@ class Recording:
 
     def _handle_overflow(self, entry: Input) -> None:
         if entry[0] == "begin" and self._size == 0:
-            self._handle_failure("the host snapshot does not fit; increase discovery.record_max_bytes")
+            self._handle_failure(
+                "the host snapshot does not fit; increase discovery.record_max_bytes"
+            )
             return
         self.counters["lost"] += 1
         self._close()

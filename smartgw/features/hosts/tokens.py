@@ -13,7 +13,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tunnel.opening import parse_keys
+from smartgw_hosts.tunnel.handshake import parse_keys
 
 SECRET_BYTES: Final = 32
 MAX_USES: Final = 400

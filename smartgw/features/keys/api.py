@@ -21,27 +21,40 @@ from smartgw.control.api.models import (
     StoredObject,
     StoredPage,
     Time,
-    request_model,
     parse_unix_time,
+    request_model,
 )
-from smartgw.control.api.operations import OperationScope, Call, Endpoints, Reply, ResponseSpec, endpoint
+from smartgw.control.api.operations import (
+    Call,
+    Endpoints,
+    OperationScope,
+    Reply,
+    ResponseSpec,
+    endpoint,
+)
 from smartgw.control.api.resources import (
     UNAVAILABLE,
-    StoreProvider,
     Records,
+    StoreProvider,
     top_rows,
 )
-from smartgw.control.api.responses import ApiError, parameter, rfc3339, resolve_tenant, unknown
+from smartgw.control.api.responses import ApiError, parameter, resolve_tenant, rfc3339, unknown
 from smartgw.features.keys.records import (
     KEY_CODEC,
     KEY_FIELDS,
     KEYS,
     KeyBudget,
-    check_key_id,
     api_key_record_key,
+    check_key_id,
 )
-from smartgw.proxy.auth.api_keys import ALPHABET, ID_ALPHABET, ApiKey, api_key_digest, format_api_key
-from smartgw.state.desired import ConfigState, Stored
+from smartgw.proxy.auth.api_keys import (
+    ALPHABET,
+    ID_ALPHABET,
+    ApiKey,
+    api_key_digest,
+    format_api_key,
+)
+from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
 
@@ -232,7 +245,9 @@ class KeysApi(Endpoints, tag="keys"):
             return key if key.revoked is not None else replace(key, revoked=now)
 
         key_id = _key_id(call)
-        await self._keys.change(call, api_key_record_key(key_id), revoke, {"key_id": key_id}, "revoke")
+        await self._keys.change(
+            call, api_key_record_key(key_id), revoke, {"key_id": key_id}, "revoke"
+        )
         await self._purge_revoked()
         return Reply(None, 204)
 
@@ -246,7 +261,9 @@ class KeysApi(Endpoints, tag="keys"):
                 raise ApiError(409, "conflict", message)
             return update(key)
 
-        return await self._keys.change(call, api_key_record_key(key_id), apply_update, {"key_id": key_id})
+        return await self._keys.change(
+            call, api_key_record_key(key_id), apply_update, {"key_id": key_id}
+        )
 
     async def _purge_revoked(self) -> None:
         """Delete a batch of records for keys that were revoked more than 30 days ago."""

@@ -8,7 +8,7 @@ from smartgw.features.keys.api import KeysApi
 from smartgw.features.keys.records import KEYS, KINDS
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.worker import topics
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class KeysFeature(Feature):

@@ -6,8 +6,8 @@ from pydantic import Field
 
 from smartgw.base.codec import Codec, UnixSeconds, as_tuple, sorted_pairs, stored_as
 from smartgw.control.api.models import Id, Model, Writable, checked_by
+from smartgw.features.apps.access_policy import BudgetSpec, Units, write_budget
 from smartgw.features.apps.records import Labels
-from smartgw.features.apps.terms import BudgetSpec, Units, write_budget
 from smartgw.features.hosts.records import AppPatterns, Digest, OptionalExpiry
 from smartgw.proxy.auth.api_keys import ID_ALPHABET, MAX_SCOPE_LENGTH, ApiKey, parse_scope
 from smartgw.routing.access_policy import UnitBudgets

@@ -11,15 +11,20 @@ from pydantic import AfterValidator, Field, create_model
 
 from smartgw.control.api.models import Error, Model
 from smartgw.control.api.operations import (
-    OperationScope,
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
 )
 from smartgw.control.api.responses import ApiError
-from smartgw.features.metering.service import USAGE_RETENTION_DAYS, UsageLedger, UsageUnavailable, today
+from smartgw.features.metering.service import (
+    USAGE_RETENTION_DAYS,
+    UsageLedger,
+    UsageUnavailable,
+    today,
+)
 from smartgw.features.metering.usage import (
     UsageKey,
     UsageReport,
@@ -178,7 +183,8 @@ class UsageApi(Endpoints, tag="apps"):
         first = date.fromisoformat(from_day) if from_day else date.fromordinal(earliest)
         if not 0 <= (last - first).days < USAGE_RETENTION_DAYS:
             message = (
-                f"from: must not be after `to`, and the range must not exceed {USAGE_RETENTION_DAYS} days"
+                "from: must not be after `to`, and the range must not exceed "
+                f"{USAGE_RETENTION_DAYS} days"
             )
             raise ApiError(400, "bad_parameter", message, parameter="from")
         as_csv = query.format == "csv"

@@ -18,11 +18,11 @@ from smartgw.base.telemetry.traffic_counts import CallKey
 from smartgw.features.metering.usage import UsageBook, UsageKey, UsageSums, read_document
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import NatsRequester, KeyValue
+from smartgw.state.keyvalue import KeyValue, NatsRequester
 from smartgw.state.watcher import bucket_lost
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:

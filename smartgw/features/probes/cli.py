@@ -10,7 +10,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from smartgw.cli import progress
 from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, connect, segment
-from smartgw.cli.output import with_label, listing, print_result
+from smartgw.cli.output import listing, print_result, with_label
 from smartgw.cli.parser import Command, argument, argument_type
 from smartgw.features.probes.addresses import resolver_error
 from smartgw.features.probes.client import MAX_ADDRESSES, probe_address
@@ -69,7 +69,9 @@ async def _probe(ticket: ProbeTicket, addresses: Sequence[str] | None) -> dict[s
             return probe_result(ticket, (), resolver_error(error))
     for pause in (0, _PROPAGATION_SECONDS):
         await asyncio.sleep(pause)
-        result = probe_result(ticket, await asyncio.gather(*(probe_address(ticket, ip) for ip in addresses)))
+        result = probe_result(
+            ticket, await asyncio.gather(*(probe_address(ticket, ip) for ip in addresses))
+        )
         if _TRANSIENT_FINDINGS.isdisjoint(item["finding"] for item in result["findings"]):
             break
     return result

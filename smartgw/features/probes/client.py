@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final, cast
 
 from smartgw.features.probes.data.nonce import PATH
-from smartgw.features.probes.findings import ProbeTicket, ProbeObservation, fingerprint
+from smartgw.features.probes.findings import ProbeObservation, ProbeTicket, fingerprint
 from smartgw_hosts.protocol.strict_json import parse_object
 
 PROBE_TIMEOUT: Final = 5.0
@@ -75,14 +75,22 @@ def _parse_response(observation: ProbeObservation, data: bytes, nonce: str) -> P
     except (http.client.HTTPException, ValueError):
         return replace(observation, fault="the response is not valid HTTP")
     headers = response.headers
-    proxy_headers = tuple(f"{name}: {headers[name]!s:.60}" for name in _PROXY_HEADERS if name in headers)
+    proxy_headers = tuple(
+        f"{name}: {headers[name]!s:.60}" for name in _PROXY_HEADERS if name in headers
+    )
     from_gateway = str(headers.get("Proxy-Status", "")).startswith("smartgw")
-    observation = replace(observation, status=response.status, between=proxy_headers, refused=from_gateway)
+    observation = replace(
+        observation, status=response.status, between=proxy_headers, refused=from_gateway
+    )
     with contextlib.suppress(http.client.HTTPException, ValueError):
         body = parse_object(response.read(_MAX_BYTES))
         gateway, generation, added = map(body.get, ("gateway", "generation", "added"))
         if body.get("nonce") == nonce and isinstance(gateway, str) and isinstance(generation, int):
             proxy_headers += (f"added request headers: {added!s:.200}",) if added else ()
-            observation = replace(observation, gateway=gateway[:200], generation=generation, between=proxy_headers)
-            return replace(observation, served=bool(body.get("served")), trusted=bool(body.get("trusted")))
+            observation = replace(
+                observation, gateway=gateway[:200], generation=generation, between=proxy_headers
+            )
+            return replace(
+                observation, served=bool(body.get("served")), trusted=bool(body.get("trusted"))
+            )
     return observation

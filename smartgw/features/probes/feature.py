@@ -6,7 +6,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.feature import Feature
 from smartgw.features.probes.api import ProbesApi
 from smartgw.features.probes.service import Probes
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class ProbesFeature(Feature):

@@ -63,12 +63,18 @@ def probe_result(
 
     No observations means that DNS returned no address, unless `resolver_error` is set.
     """
-    mismatches = [(item.address, *finding) for item in observations for finding in _findings(ticket, item)]
+    mismatches = [
+        (item.address, *finding) for item in observations for finding in _findings(ticket, item)
+    ]
     if resolver_error:
         mismatches = [("", "resolver_failed", "an answer from the resolver", resolver_error)]
     elif not observations:
         mismatches = [("", "no_address", "an address in the DNS", "none")]
-    if ticket.https and ticket.certificate is None and not any(item.trusted for item in observations):
+    if (
+        ticket.https
+        and ticket.certificate is None
+        and not any(item.trusted for item in observations)
+    ):
         mismatches.insert(0, ("", "no_certificate", "a valid certificate", "the gateway has none"))
     keys = ("address", "finding", "expected", "observed")
     return {
@@ -92,14 +98,20 @@ def _findings(ticket: ProbeTicket, observation: ProbeObservation) -> Iterator[tu
         )
         yield "unknown_gateway", "one of our gateways", text
     elif observation.gateway is None:
-        text = f"another server, which answers {observation.status}" + (f" ({between})" if between else "")
+        text = f"another server, which answers {observation.status}" + (
+            f" ({between})" if between else ""
+        )
         yield "wrong_address", "one of our gateways", text
     elif between and not observation.trusted:
         yield "proxy_between", "a direct connection, or a proxy in proxy.trusted_proxies", between
     expected = ticket.certificate
     if expected and observation.certificate not in (None, expected) and not observation.trusted:
         yield "other_certificate", f"sha256 {expected:.16}", f"sha256 {observation.certificate:.16}"
-    if observation.gateway is not None and not observation.served and not ticket.hostname.startswith(ANY_LABEL):
+    if (
+        observation.gateway is not None
+        and not observation.served
+        and not ticket.hostname.startswith(ANY_LABEL)
+    ):
         yield "not_served", "an app with this hostname", f"{observation.gateway} does not serve it"
     if observation.generation is not None and observation.generation < ticket.generation:
         text = f"generation {observation.generation} at {observation.gateway}"

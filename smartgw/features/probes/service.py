@@ -22,16 +22,21 @@ from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.probes.addresses import resolve_addresses
 from smartgw.features.probes.client import MAX_ADDRESSES, probe_address
 from smartgw.features.probes.data.extension import PROBED_GATEWAY
-from smartgw.features.probes.data.nonce import NONCE_RANDOM_BYTES, ProbedGateway, nonce_expiry, make_nonce
+from smartgw.features.probes.data.nonce import (
+    NONCE_RANDOM_BYTES,
+    ProbedGateway,
+    make_nonce,
+    nonce_expiry,
+)
 from smartgw.features.probes.findings import (
     ANY_LABEL,
-    ProbeTicket,
     ProbeObservation,
+    ProbeTicket,
     fingerprint,
     probe_result,
 )
 from smartgw.routing.table import domain_of
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import MAX_CHANGE
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.protocol import addresses
@@ -177,7 +182,9 @@ class Probes:
         report, generation = applier.report, applier.active_state.generation
         if report is not None and report.refused:
             generation = report.generation
-        nonces = [item for item in (nonce, *self._published.nonces) if nonce_expiry(item) > now][:MAX_GATEWAYS]
+        nonces = [item for item in (nonce, *self._published.nonces) if nonce_expiry(item) > now][
+            :MAX_GATEWAYS
+        ]
         keys = [key for cluster_keys in self._gateway.view.keys.values() for key in cluster_keys]
         keys += dict.fromkeys((*self._keys, *self._gateway.view.own_keys))
         probed_gateway = ProbedGateway(self._name, generation, frozenset(nonces), tuple(keys))
@@ -191,7 +198,9 @@ class Probes:
         """Queue probes for the hostnames that a state change adds. Full reloads are ignored."""
         before, self._state = self._state, new_state
         if before is not None and len(changed_apps(diff)) <= MAX_CHANGE:
-            old_names, new_names = (_hostnames(state, changed_apps(diff)) for state in (before, new_state))
+            old_names, new_names = (
+                _hostnames(state, changed_apps(diff)) for state in (before, new_state)
+            )
             for name in old_names - new_names:
                 self._names.remove(name)
             self._queue_probes(new_names - old_names)
@@ -206,9 +215,16 @@ class Probes:
 
     def _queue_probes(self, names: Iterable[str]) -> None:
         for name in names if self._gateway.settings.section(DomainsConfig).probe else ():
-            initial_result = {"state": "unverified", "expected": None, "observed": (), "findings": ()}
+            initial_result = {
+                "state": "unverified",
+                "expected": None,
+                "observed": (),
+                "findings": (),
+            }
             due = time.monotonic() + _FIRST_DELAY_SECONDS
-            probe_state = ProbeState({"hostname": name, **initial_result}, due, pause=_FIRST_DELAY_SECONDS)
+            probe_state = ProbeState(
+                {"hostname": name, **initial_result}, due, pause=_FIRST_DELAY_SECONDS
+            )
             self._names.add(name, self._tenant_of(name), probe_state)
 
     def _tenant_of(self, hostname: str) -> str:

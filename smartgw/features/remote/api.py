@@ -29,20 +29,20 @@ from smartgw.control.api.models import (
     request_model,
 )
 from smartgw.control.api.operations import (
-    OperationScope,
     Access,
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
 )
 from smartgw.control.api.resources import (
-    STATE_UNAVAILABLE,
     REFUSED,
+    STATE_UNAVAILABLE,
     Records,
-    no_state,
     can_access_record,
+    no_state,
     unavailable,
 )
 from smartgw.control.api.responses import (
@@ -58,7 +58,7 @@ from smartgw.control.health.heartbeat import MAX_BYTES, GatewayReport
 from smartgw.features.remote.authentication import calling_gateway, end_rotation
 from smartgw.features.remote.records import GATEWAYS, RemoteGateway, gateway_key, token_digest
 from smartgw.features.remote.source import BundleSource
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     GENERATION_HEADER,
@@ -249,7 +249,10 @@ def signer(gateway: Context) -> Identity:
 
 def check_gateway_id_free(gateway: Context, name: str) -> None:
     """Raise ApiError if a regular gateway has this ID, which prevents impersonation."""
-    if any(report.gateway == name and not report.tenants for report, _ in gateway.heartbeat.state_peers()):
+    if any(
+        report.gateway == name and not report.tenants
+        for report, _ in gateway.heartbeat.state_peers()
+    ):
         message = f"{name} is already the ID of a regular gateway; choose a different ID"
         raise ApiError(409, "name_taken", message)
 
@@ -338,7 +341,9 @@ class BundlesApi(Endpoints, tag="bundles"):
             data = await self._executor.run(bundle_of, desired, scope, time.time(), identity)
             return self._response(desired, data)
         registration = desired.record(gateway_key(name))
-        if not isinstance(registration, RemoteGateway) or not can_access_record(call, desired, registration):
+        if not isinstance(registration, RemoteGateway) or not can_access_record(
+            call, desired, registration
+        ):
             raise unknown("gateway", name)
         call.require_right()
         return await self._next_bundle(desired, registration, BundlePollQuery())
@@ -387,17 +392,23 @@ class BundlesApi(Endpoints, tag="bundles"):
                 )
             is_final = loop.time() >= end or call.request.transport is None
             # The caller may have polled a gateway that is slightly ahead of this one.
-            if is_final or (desired is not checked_state and desired.generation >= (query.generation or 0)):
+            if is_final or (
+                desired is not checked_state and desired.generation >= (query.generation or 0)
+            ):
                 checked_state, response = desired, await self._next_bundle(desired, caller, query)
                 if is_final or response.status == 200:
                     return response
             if durable.state is desired:
                 await durable.wait_for_change(min(_DISCONNECT_CHECK_SECONDS, end - loop.time()))
 
-    async def _next_bundle(self, desired: ConfigState, gateway: RemoteGateway, query: BundlePollQuery) -> web.Response:
+    async def _next_bundle(
+        self, desired: ConfigState, gateway: RemoteGateway, query: BundlePollQuery
+    ) -> web.Response:
         scope = BundleScope(self._gateway.settings.cluster, gateway.gateway, gateway.tenants)
         force = query.generation is not None and query.generation < desired.generation
-        data = await self._source.build_update(query.have, desired, scope, signer(self._gateway), force)
+        data = await self._source.build_update(
+            query.have, desired, scope, signer(self._gateway), force
+        )
         return self._response(desired, data)
 
     def _response(self, desired: ConfigState, data: bytes | None) -> web.Response:
@@ -441,7 +452,9 @@ class BundlesApi(Endpoints, tag="bundles"):
 
     def _caller(self, call: Call) -> RemoteGateway:
         terminators = self._gateway.settings.auth.trusted_terminators
-        if (registration := calling_gateway(call.request, self._durable().state, terminators)) is None:
+        if (
+            registration := calling_gateway(call.request, self._durable().state, terminators)
+        ) is None:
             raise unauthorized('Bearer realm="smartgw"')
         return registration
 

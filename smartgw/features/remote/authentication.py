@@ -15,7 +15,7 @@ from aiohttp import web
 
 from smartgw.features.remote.certificate_proof import PROOF_HEADER, verify_certificate_proof
 from smartgw.features.remote.records import RemoteGateway, gateway_key, token_digest
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 
 Terminators = Sequence[IPv4Network | IPv6Network]
@@ -33,7 +33,11 @@ def calling_gateway(
     pinned = gateway.cert_sha256
     if pinned is None or pinned == _certificate(request, terminators):
         return gateway
-    return gateway if verify_certificate_proof(request.headers.get(PROOF_HEADER, ""), pinned, token, now) else None
+    return (
+        gateway
+        if verify_certificate_proof(request.headers.get(PROOF_HEADER, ""), pinned, token, now)
+        else None
+    )
 
 
 async def end_rotation(request: web.Request, durable: StateStore, caller: RemoteGateway) -> None:

@@ -15,7 +15,7 @@ from smartgw.cli.client import (
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import with_label, duration, listing, print_result
+from smartgw.cli.output import duration, listing, print_result, with_label
 from smartgw.cli.parser import Argument, Command, argument
 
 EXAMPLES = f"""\
@@ -95,7 +95,10 @@ def _not_reporting(api: ApiClient, reporting: Sequence[Mapping[str, Any]]) -> li
         registered = api.list_all(_REMOTE_GATEWAYS_PATH, "gateways")["gateways"]
     except CommandError:
         return []  # still show the reports when the shared state is unavailable
-    return sorted({gateway["gateway"] for gateway in registered} - {gateway["gateway"] for gateway in reporting})
+    return sorted(
+        {gateway["gateway"] for gateway in registered}
+        - {gateway["gateway"] for gateway in reporting}
+    )
 
 
 def _fields_from_args(args: argparse.Namespace) -> dict[str, object]:
@@ -112,7 +115,11 @@ def _settings(registration: Mapping[str, Any], source: ApiEndpoint) -> Iterator[
     yield "This token is shown only once. Save it in a file that only the gateway can read."
     yield "Copy base_domains, host_networks, [nats] and [enrollment] from another gateway"
     yield from ("in the same cluster, and add these settings:", "")
-    yield from (f'cluster = "{registration["cluster"]}"', f'gateway = "{registration["gateway"]}"', "")
+    yield from (
+        f'cluster = "{registration["cluster"]}"',
+        f'gateway = "{registration["gateway"]}"',
+        "",
+    )
     yield from ("[state]", f'from = ["{url}"]', f'keys = ["{registration["key"]}"]')
     yield from ('token_file = "/etc/smartgw/gateway.token"', 'dir = "/var/lib/smartgw"')
 
@@ -150,12 +157,17 @@ def _list(args: argparse.Namespace) -> int:
     result = connect(args).get("/api/v3/gateways")
     result["unheard"] = _not_reporting(connect(args), result["gateways"])
     return print_result(
-        args, result, _lines(result), failed=any(gateway["degraded"] for gateway in result["gateways"])
+        args,
+        result,
+        _lines(result),
+        failed=any(gateway["degraded"] for gateway in result["gateways"]),
     )
 
 
 def _lines(result: Mapping[str, Any]) -> Iterator[str]:
-    gateways = {f"{gateway['cluster']}/{gateway['gateway']}": gateway for gateway in result["gateways"]}
+    gateways = {
+        f"{gateway['cluster']}/{gateway['gateway']}": gateway for gateway in result["gateways"]
+    }
     rows = [
         (
             name,
@@ -194,7 +206,9 @@ REMOTE_GATEWAYS = Command(
     actions={
         "list": action("list registered remote gateways, running or not", run=_list_remote),
         "create": action(
-            "register a remote gateway and print its token", *_registration_arguments(required=True), run=_add
+            "register a remote gateway and print its token",
+            *_registration_arguments(required=True),
+            run=_add,
         ),
         "set": action(
             "change a remote gateway's tenants or client certificate",

@@ -110,7 +110,9 @@ class SourceClient:
             ) as response:
                 if response.status not in (200, 204, 304):
                     raise SourceUnavailable(f"{url} {await _error_message(response)}")
-                data = await _read_body(response, BUNDLE.max_bytes) if response.status == 200 else None
+                data = (
+                    await _read_body(response, BUNDLE.max_bytes) if response.status == 200 else None
+                )
                 return SourceResponse(
                     data, _int_header(response, GENERATION_HEADER), _int_header(response, "Age")
                 )

@@ -64,7 +64,9 @@ class RemoteFeature(Feature):
         """Forget the remote gateways that are no longer registered."""
         heartbeat = self.context.heartbeat
         state = self.context.state
-        for report in [candidate for candidate, _ in heartbeat.reports.last(now) if candidate.tenants]:
+        for report in [
+            candidate for candidate, _ in heartbeat.reports.last(now) if candidate.tenants
+        ]:
             if state is not None and gateway_key(report.gateway) not in state.records:
                 heartbeat.forget(report)
         return ()
@@ -72,12 +74,16 @@ class RemoteFeature(Feature):
     def _authenticate(self, request: web.Request) -> Caller | None:
         durable = self.context.store
         terminators = self.context.credentials.auth.trusted_terminators
-        registration = None if durable is None else calling_gateway(request, durable.state, terminators)
+        registration = (
+            None if durable is None else calling_gateway(request, durable.state, terminators)
+        )
         if registration is None:
             return None
         return Caller(Role.SERVICE, "remote gateway", registration.gateway, registration.gateway)
 
     def _tenants_of(self, caller: Caller) -> Collection[str]:
         durable = self.context.store
-        registration = None if durable is None else durable.state.record(gateway_key(caller.subject))
+        registration = (
+            None if durable is None else durable.state.record(gateway_key(caller.subject))
+        )
         return registration.tenants if isinstance(registration, RemoteGateway) else ()

@@ -23,9 +23,9 @@ from smartgw.control.health.heartbeat import (
     StateReport,
 )
 from smartgw.control.sync.applier import ChangeApplier
-from smartgw.features.remote.client import SourceResponse, SourceUnavailable, SourceClient
+from smartgw.features.remote.client import SourceClient, SourceResponse, SourceUnavailable
 from smartgw.features.remote.verify import BundleRecipient, VerifiedBundle
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.disk.bundle import DELTA_FORMAT, HighestSeen, SnapshotRefused, signer_of
 from smartgw.state.disk.folder import BundleWriter
 from smartgw.state.problems import STATE_DOWN
@@ -205,7 +205,9 @@ class BundleFollower:
                 # The next poll fetches a full bundle. Reset the backoff if the state has changed,
                 # because the change may have fixed the error.
                 min_pause = _POLL_INTERVAL + len(self.state.records) / _RECORDS_PER_SECOND
-                pause = min(2 * pause if self.refusal == before else min_pause, _MAX_REJECTED_RETRY_SECONDS)
+                pause = min(
+                    2 * pause if self.refusal == before else min_pause, _MAX_REJECTED_RETRY_SECONDS
+                )
                 self._failed(f"the bundle from {self._client.url} was rejected, {error}")
                 self._on_refusal()
             except Exception as error:  # an internal error must not stop polling
@@ -270,7 +272,9 @@ _REPORT_RETRY_SECONDS: Final = 1.0
 """Seconds before retrying a report that no source accepted."""
 _FINAL_REPORT_TIMEOUT: Final = 5.0
 """Maximum seconds to wait for the final report to be sent at shutdown."""
-_EMPTY_REPORT: Final = StateReport(generation=0, version="", desired_generation=0, desired_version="")
+_EMPTY_REPORT: Final = StateReport(
+    generation=0, version="", desired_generation=0, desired_version=""
+)
 
 
 class RemoteState(SyncedState):
@@ -280,7 +284,10 @@ class RemoteState(SyncedState):
         self, settings: Settings, acceptance: ChangeApplier, on_loaded: Callable[[], None]
     ) -> None:
         keys = [*map(PublicKey.parse, settings.state.public_keys)]
-        recipient, folder = BundleRecipient(settings.cluster, settings.gateway, keys), settings.state.dir
+        recipient, folder = (
+            BundleRecipient(settings.cluster, settings.gateway, keys),
+            settings.state.dir,
+        )
         cache = (
             None if folder is None else BundleCache(folder, settings.identity.seed_file, recipient)
         )
@@ -314,7 +321,9 @@ class RemoteState(SyncedState):
         tasks, self._tasks = self._tasks, []
         if tasks and self._leaving:
             # Let the report task send it, so that an earlier report cannot overtake the final one.
-            await asyncio.wait(tasks, timeout=_FINAL_REPORT_TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(
+                tasks, timeout=_FINAL_REPORT_TIMEOUT, return_when=asyncio.FIRST_COMPLETED
+            )
         await cancel_and_wait(*tasks)
         await super().stop()
         await self._client.close()

@@ -29,7 +29,7 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.keys.records import KEYS
 from smartgw.features.rollouts.records import keys_for
 from smartgw.features.tenants.records import TENANTS
-from smartgw.state.desired import ConfigState, Skipped, bundle_value
+from smartgw.state.config_state import ConfigState, Skipped, bundle_value
 from smartgw.state.disk.bundle import (
     BUNDLE,
     DELTA_FORMAT,
@@ -78,7 +78,9 @@ class StateSubset:
         keys |= self._update_dependents(keys)
         # Global plugins also run on remote gateways, and need their secrets.
         copied = (*secret_keys_of(desired, PLATFORM).values(), *keys_for(desired, self._tenants))
-        derived = {key: bundle_value(desired.records.get(key)) for key in copied} | self._enrollments
+        derived = {
+            key: bundle_value(desired.records.get(key)) for key in copied
+        } | self._enrollments
         new_values = {key: self._value(key) if self._includes(key) else None for key in keys}
         new_values |= dict.fromkeys(self._derived) | derived
         self._derived = derived
@@ -127,7 +129,11 @@ class StateSubset:
 
     def _update_hosts(self, joined: Collection[str]) -> None:
         """Trim each enrollment to the patterns that match an app in the subset."""
-        enrollments = {key_of(enrollment): enrollment for enrollment in self._enrolled() if enrollment.cluster == self._cluster}
+        enrollments = {
+            key_of(enrollment): enrollment
+            for enrollment in self._enrolled()
+            if enrollment.cluster == self._cluster
+        }
         patterns = {pattern for enrollment in enrollments.values() for pattern in enrollment.apps}
         self._matches = {pattern: self._match(pattern, joined) for pattern in patterns}
         self._enrollments = {
@@ -187,7 +193,9 @@ class _GatewaySession:
     def knows(self, version: str) -> bool:
         return version in self._versions
 
-    def build_update(self, have: str, desired: ConfigState, identity: Identity, force: bool) -> bytes | None:
+    def build_update(
+        self, have: str, desired: ConfigState, identity: Identity, force: bool
+    ) -> bytes | None:
         with self._lock:
             self._subset.update(desired)
             checksums, values = self._subset.checksums, self._subset.values
@@ -198,10 +206,14 @@ class _GatewaySession:
                 del self._versions[next(iter(self._versions))]
             if base is checksums and not force:
                 return None
-            head = BundleHead(self.scope, desired.generation, time.time(), checksums.header_fields())
+            head = BundleHead(
+                self.scope, desired.generation, time.time(), checksums.header_fields()
+            )
             keys = yielding_gil(checksums if base is None else checksums.differing_keys(base))
             file_format = BUNDLE if base is None else DELTA_FORMAT
-            return write_bundle(head, ((key, values.get(key)) for key in keys), identity, file_format)
+            return write_bundle(
+                head, ((key, values.get(key)) for key in keys), identity, file_format
+            )
 
 
 class BundleSource:

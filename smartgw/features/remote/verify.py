@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from smartgw.features.apps.queries import app_of_claim
-from smartgw.state.desired import ConfigState, Draft, Skipped, StateDiff, parse_bundle_value
+from smartgw.state.config_state import ConfigState, Draft, Skipped, StateDiff, parse_bundle_value
 from smartgw.state.disk.bundle import (
     BUNDLE,
     DELTA_FORMAT,
@@ -54,7 +54,11 @@ class VerifiedBundle:
         draft, head = Draft(self.desired), bundle.head
         for key in checksums.differing_keys(self.checksums):
             value = bundle.values.get(key)
-            stored = None if value is None else parse_bundle_value(key, value, head.generation, head.time)
+            stored = (
+                None
+                if value is None
+                else parse_bundle_value(key, value, head.generation, head.time)
+            )
             if isinstance(stored, Skipped):
                 raise _bad_record(f"{describe_key(key)}: {stored.reason}")
             draft.set_entry(key, stored)

@@ -12,11 +12,11 @@ from pydantic import BeforeValidator, Field
 from smartgw.base.rights import Right
 from smartgw.control.api.models import Error, Model, Time
 from smartgw.control.api.operations import (
-    OperationScope,
     Access,
     Call,
     Endpoints,
     Operation,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
@@ -48,12 +48,12 @@ from smartgw.features.rollouts.strategy import Strategy, adapt_strategy
 from smartgw.features.rollouts.writes import (
     check_order,
     check_rollout_quota,
-    next_id,
     initial_records,
+    next_id,
     split,
     written_by,
 )
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangePlan, Committed, StateStore, StateUnavailable
 from smartgw.state.kinds import kind_of, path_of
 
@@ -162,7 +162,9 @@ _MAX_STORED_KEYS: Final = 20
 _GATEWAY: Final = re.compile(r"^\S+/\S+")
 _ROLLOUT_RESPONSE = ResponseSpec(200, "The rollout.", RolloutView)
 _NOT_FOUND_RESPONSE = ResponseSpec(404, "There is no such rollout.", Error)
-_CONFLICT_RESPONSE = ResponseSpec(409, "The action is not valid in the rollout's current state.", Error)
+_CONFLICT_RESPONSE = ResponseSpec(
+    409, "The action is not valid in the rollout's current state.", Error
+)
 _UNAVAILABLE_RESPONSE = ResponseSpec(503, "The shared state is unavailable.", Error)
 
 
@@ -212,7 +214,10 @@ def _operation(action: str) -> Operation:
         "POST",
         f"/api/v3/rollouts/{{rollout_id}}/{action}",
         f"{action.capitalize()} a rollout",
-        f"{_ACTION_DESCRIPTIONS[action]} Fails with 409 `rollout_finished` if the rollout has finished.",
+        (
+            f"{_ACTION_DESCRIPTIONS[action]} Fails with 409 `rollout_finished` if the rollout has "
+            "finished."
+        ),
         "changes",
         Access.SERVICE,
         (_ROLLOUT_RESPONSE, _NOT_FOUND_RESPONSE, _CONFLICT_RESPONSE, _UNAVAILABLE_RESPONSE),
@@ -229,7 +234,10 @@ class RolloutsApi(Endpoints, tag="changes"):
         self._gateway = gateway
         self._service = service
         self._audit = gateway.audit
-        self.bounds += tuple((_operation(action), partial(self._handle_action, action)) for action in _ACTION_DESCRIPTIONS)
+        self.bounds += tuple(
+            (_operation(action), partial(self._handle_action, action))
+            for action in _ACTION_DESCRIPTIONS
+        )
 
     async def open(
         self, call: Call, plan: ChangePlan, strategy: Strategy, note: str, *, dry_run: bool
@@ -242,7 +250,9 @@ class RolloutsApi(Endpoints, tag="changes"):
         require_right(call.service.rights, Right.ROLLOUT)
         durable, rollouts = self._store_and_service()
         self._gateway.heartbeat.report_now()  # this gateway may not have reported its drain yet
-        required_approvals = max(strategy.approvals, self._gateway.settings.section(RolloutsConfig).approvals)
+        required_approvals = max(
+            strategy.approvals, self._gateway.settings.section(RolloutsConfig).approvals
+        )
         strategy = strategy.model_copy(update={"approvals": required_approvals})
         limited_to = call.service.rights.tenants
         created: Rollout | None = None
@@ -265,7 +275,10 @@ class RolloutsApi(Endpoints, tag="changes"):
             _check_waves(strategy, gateways)
             if call.can_access(None):
                 # A tenant may run a remote gateway, which must not fail the operator's rollout.
-                members = {*rollouts.tracker.eligible_gateways(None, time.monotonic()), *_named_gateways(strategy)}
+                members = {
+                    *rollouts.tracker.eligible_gateways(None, time.monotonic()),
+                    *_named_gateways(strategy),
+                }
                 gateways = [name for name in gateways if name in members]
             rollout_id, now = next_id(desired), time.time()
             keys = [key for key in rest if kind_of(key) != RULE_PARTS]
@@ -318,7 +331,8 @@ class RolloutsApi(Endpoints, tag="changes"):
         ResponseSpec(200, "The rollouts.", RolloutList),
         _UNAVAILABLE_RESPONSE,
         description=(
-            f"Returns the rollouts in progress and the last {MAX_STORED_ROLLOUTS}. To create one, apply a "
+            f"Returns the rollouts in progress and the last {MAX_STORED_ROLLOUTS}. To create one, "
+            "apply a "
             "change with `rollout`."
         ),
         about=OperationScope.TENANTS,
@@ -329,9 +343,18 @@ class RolloutsApi(Endpoints, tag="changes"):
         durable, rollouts = self._store_and_service()
         desired = durable.state
         visible = (item for item in rollouts_in(desired) if _is_visible(call, item))
-        return Reply({"rollouts": [_summary(call, item, desired, rollouts.tracker) for item in visible]})
+        return Reply(
+            {"rollouts": [_summary(call, item, desired, rollouts.tracker) for item in visible]}
+        )
 
-    @endpoint("GET", "/api/v3/rollouts/{rollout_id}", _ROLLOUT_RESPONSE, _NOT_FOUND_RESPONSE, _UNAVAILABLE_RESPONSE, about=OperationScope.TENANTS)
+    @endpoint(
+        "GET",
+        "/api/v3/rollouts/{rollout_id}",
+        _ROLLOUT_RESPONSE,
+        _NOT_FOUND_RESPONSE,
+        _UNAVAILABLE_RESPONSE,
+        about=OperationScope.TENANTS,
+    )
     async def get_rollout(self, call: Call) -> Reply:
         """Get a rollout.
 
@@ -348,7 +371,9 @@ class RolloutsApi(Endpoints, tag="changes"):
         def apply_action(machine: RolloutMachine, rollout: Rollout) -> None:
             machine.perform(action, call.service.subject, rollout.author)
             if call.query is not None and call.query.wave not in (0, rollout.progress.wave):
-                raise ActionRejected("wave_in_progress", f"the current wave is {rollout.progress.wave}")
+                raise ActionRejected(
+                    "wave_in_progress", f"the current wave is {rollout.progress.wave}"
+                )
 
         return await self._run_action(call, action, apply_action)
 
@@ -370,11 +395,15 @@ class RolloutsApi(Endpoints, tag="changes"):
         """
 
         def apply_action(machine: RolloutMachine, rollout: Rollout) -> None:
-            self._store_and_service()[1].tracker.remove(machine, rollout, call.query.gateway, time.monotonic())
+            self._store_and_service()[1].tracker.remove(
+                machine, rollout, call.query.gateway, time.monotonic()
+            )
 
         return await self._run_action(call, "remove", apply_action, removed=call.query.gateway)
 
-    async def _run_action(self, call: Call, action: str, apply_action: RolloutEvents, **details: str) -> Reply:
+    async def _run_action(
+        self, call: Call, action: str, apply_action: RolloutEvents, **details: str
+    ) -> Reply:
         durable, _ = self._store_and_service()
         try:
             await durable.sync()
@@ -390,7 +419,9 @@ class RolloutsApi(Endpoints, tag="changes"):
                 item.progress.model_dump(mode="json", include=fields) for item in (before, after)
             )
             subject = {"rollout": after.id, **details}
-            await self._audit.record(call.service, call.request_id, f"rollout.{action}", subject, *snapshots)
+            await self._audit.record(
+                call.service, call.request_id, f"rollout.{action}", subject, *snapshots
+            )
         return Reply(self._view(call, after))
 
     def _find(self, call: Call) -> Rollout:
@@ -447,7 +478,9 @@ class RolloutsApi(Endpoints, tag="changes"):
         return durable, rollouts
 
 
-def _summary(call: Call, rollout: Rollout, desired: ConfigState, tracker: ReportTracker) -> dict[str, Any]:
+def _summary(
+    call: Call, rollout: Rollout, desired: ConfigState, tracker: ReportTracker
+) -> dict[str, Any]:
     """Return a rollout as `RolloutSummary`."""
     progress = rollout.progress
     state, actions = progress.state, _ACTIONS_BY_STATE.get(progress.state, [])
@@ -491,7 +524,8 @@ def _check_waves(strategy: Strategy, gateways: list[str]) -> None:
     for number, wave in enumerate(strategy.waves or ()):
         if isinstance(wave.gateways, list) and (unknown_names := {*wave.gateways} - {*gateways}):
             message = (
-                f"{summarize_names(unknown_names)}: unknown gateway; use CLUSTER/GATEWAY as listed by smartgw "
+                f"{summarize_names(unknown_names)}: unknown gateway; use CLUSTER/GATEWAY as "
+                "listed by smartgw "
                 "gateways"
             )
             raise BadBody((f"/rollout/waves/{number}/gateways", message))

@@ -16,7 +16,7 @@ from smartgw.cli.client import (
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import with_label, duration, listing, plural, print_result, print_lines
+from smartgw.cli.output import duration, listing, plural, print_lines, print_result, with_label
 from smartgw.cli.parser import Command, argument, int_in_range
 
 EXAMPLES = f"""\
@@ -110,7 +110,9 @@ def requested_rollout(args: argparse.Namespace, from_file: object = None) -> dic
     return {"rollout": options_json} if options_json else {}
 
 
-def begin_rollout(args: argparse.Namespace, applied: JsonObject, change_lines: Iterable[str]) -> int:
+def begin_rollout(
+    args: argparse.Namespace, applied: JsonObject, change_lines: Iterable[str]
+) -> int:
     """Print a change, start its rollout unless it must wait, and return the exit code."""
     api, rollout = connect(args), applied["rollout"]
     if not args.json:
@@ -131,7 +133,9 @@ def _rollout_request(api: ApiClient, rollout_id: str, action: str | None = None)
     return api.post(f"{path}/{action}")
 
 
-def _wait_for_rollout(api: ApiClient, rollout: JsonObject, timeout: int | None = None, *, until_finished: bool) -> JsonObject:
+def _wait_for_rollout(
+    api: ApiClient, rollout: JsonObject, timeout: int | None = None, *, until_finished: bool
+) -> JsonObject:
     """Poll a rollout until it settles or `timeout` seconds pass. Raises CommandError."""
     started_at = last_response_at = time.monotonic()
     explained_wave = 0
@@ -148,11 +152,14 @@ def _wait_for_rollout(api: ApiClient, rollout: JsonObject, timeout: int | None =
                 print(f"Rollout {rollout['id']} is waiting: {rollout['reason']}", file=sys.stderr)
             if timeout is not None and time.monotonic() > started_at + timeout:
                 raise CommandError(
-                    f"stopped waiting after {timeout} s, but the rollout is still in progress; see: "
+                    f"stopped waiting after {timeout} s, but the rollout is still in progress; "
+                    "see: "
                     f"smartgw rollouts show {rollout['id']}"
                 )
             answers = [
-                gateway["status"] for gateway in rollout["gateways"] if gateway["status"] != "not_started"
+                gateway["status"]
+                for gateway in rollout["gateways"]
+                if gateway["status"] != "not_started"
             ]
             progress.show(f"{_title(rollout)}; {answers.count('acked')} of {len(answers)} acked")
             time.sleep(_POLL_SECONDS)
@@ -190,7 +197,9 @@ def _lines(rollout: JsonObject) -> Iterator[str]:
         "changes": _records(rollout, 8),
         "by": ": ".join(filter(None, (rollout["author"], rollout["note"]))),
         "approvals": approvals if approvers or strategy["approvals"] else "",
-        "continues": "" if pause is None else f"automatically, after {duration(pause)} and {required_traffic}",
+        "continues": ""
+        if pause is None
+        else f"automatically, after {duration(pause)} and {required_traffic}",
         **{
             f"{variant} rules": f"{count['errors']:,} of {count['requests']:,} requests failed"
             for variant, count in (rollout["traffic"] or {}).items()
@@ -218,7 +227,9 @@ def _lines(rollout: JsonObject) -> Iterator[str]:
         yield f"Not listed: {plural(hidden, 'gateways')} operated by the platform."
     steps = [f"smartgw rollouts {action} {rollout['id']}" for action in rollout["actions"]]
     if steps:
-        silent = (gateway["gateway"] for gateway in rollout["gateways"] if gateway["status"] == "silent")
+        silent = (
+            gateway["gateway"] for gateway in rollout["gateways"] if gateway["status"] == "silent"
+        )
         steps += (f"smartgw rollouts exclude {rollout['id']} {name}" for name in silent)
     if steps:
         yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))

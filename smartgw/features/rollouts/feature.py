@@ -13,7 +13,7 @@ from smartgw.features.rollouts.records import KINDS
 from smartgw.features.rollouts.service import Rollouts
 from smartgw.features.rollouts.writes import count_rollouts, pending_changes
 from smartgw.features.tenants.feature import TenantsFeature
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class RolloutsFeature(Feature):
@@ -43,9 +43,7 @@ class RolloutsFeature(Feature):
     async def load(self) -> None:
         context = self.context
         if context.shared is not None:
-            self.service = Rollouts(
-                context, context.data_plane, context.store, context.audit.event
-            )
+            self.service = Rollouts(context, context.data_plane, context.store, context.audit.event)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if self.service is not None:

@@ -12,8 +12,8 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import NatsRequester, KeyValue
-from smartgw_hosts.bus.client import NatsUnavailable
+from smartgw.state.keyvalue import KeyValue, NatsRequester
+from smartgw_hosts.nats_client.client import NatsUnavailable
 
 RENEW_SECONDS: Final = 3.0
 LEASE_TTL_SECONDS: Final = BucketKind.LEASES.max_age

@@ -95,16 +95,22 @@ class RolloutMachine:
     def _start(self) -> None:
         approvals, required = len(self.progress.approved_by), self._strategy.approvals
         if approvals < required:
-            raise ActionRejected("not_approved", f"the rollout has {approvals} of {required} approvals")
+            raise ActionRejected(
+                "not_approved", f"the rollout has {approvals} of {required} approvals"
+            )
         self._set(generation=self._generation + 1)
         self._start_next_wave()
 
     # ---- gateways ----
 
-    def record_answers(self, answers: Mapping[str, WaveStatus], refusals: Mapping[str, str]) -> None:
+    def record_answers(
+        self, answers: Mapping[str, WaveStatus], refusals: Mapping[str, str]
+    ) -> None:
         """Record gateway responses and rejection reasons. Gateways in later waves are ignored."""
         if not self.progress.state.is_terminal:
-            self._set_answers({name: answers[name] for name in self._notified_gateways() if name in answers})
+            self._set_answers(
+                {name: answers[name] for name in self._notified_gateways() if name in answers}
+            )
             self._evaluate(refusals)
 
     def join(self, gateway: str) -> None:

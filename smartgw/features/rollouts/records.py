@@ -24,9 +24,9 @@ from smartgw.base.codec import Alias, Base64, Codec
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.rights import ServiceRights
 from smartgw.features.apps.queries import referenced_apps
-from smartgw.features.apps.records import app_of_key, split_rules, app_of_rules_key, with_facts
+from smartgw.features.apps.records import app_of_key, app_of_rules_key, split_rules, with_facts
 from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import Kind, claims_of, decode, encode, key_of
 
 UnixTime = Annotated[float, Field(ge=0, lt=2**36)]
@@ -253,7 +253,9 @@ class Pinned:
         ids = (app_of_key(key) or app_of_rules_key(key) for key in change)
         self.apps = frozenset(app_id for app_id in ids if app_id is not None)
         isolated_state, _ = ConfigState().with_change(change)
-        self.required_apps = self.apps.union(*(referenced_apps(isolated_state, key) for key in change))
+        self.required_apps = self.apps.union(
+            *(referenced_apps(isolated_state, key) for key in change)
+        )
         self.names = {name: key for key, record in change.items() for name in claims_of(record)}
 
     def merged_with(self, desired: ConfigState) -> StateChange:
@@ -284,10 +286,13 @@ def keys_for(desired: ConfigState, tenants: Collection[str]) -> Iterator[str]:
 def pieces_of(rollout_id: str, change: StateChange) -> list[RolloutPiece]:
     """Return the records that pin a change."""
     lines = (
-        b"%b %b\n" % (key.encode(), encode(record) if record else b"") for key, record in change.items()
+        b"%b %b\n" % (key.encode(), encode(record) if record else b"")
+        for key, record in change.items()
     )
     contents = split_rules(zlib.compress(b"".join(lines), 1))
-    return [RolloutPiece(rollout_id, *numbered) for numbered in enumerate(contents, FIRST_PINNED_PIECE)]
+    return [
+        RolloutPiece(rollout_id, *numbered) for numbered in enumerate(contents, FIRST_PINNED_PIECE)
+    ]
 
 
 def stored_pieces(desired: ConfigState, rollout_id: str) -> Iterator[RolloutPiece]:
@@ -312,7 +317,9 @@ def rollout_in(desired: ConfigState, rollout_id: str) -> Rollout | None:
 
 def rollouts_in(desired: ConfigState) -> list[Rollout]:
     """Return all rollouts, newest first."""
-    rollouts = (rollout_in(desired, rollout_id) for rollout_id in _ids(desired.listed(ROLLOUTS), HEAD_PIECE))
+    rollouts = (
+        rollout_in(desired, rollout_id) for rollout_id in _ids(desired.listed(ROLLOUTS), HEAD_PIECE)
+    )
     return [rollout for rollout in rollouts if rollout is not None]
 
 

@@ -56,7 +56,14 @@ class ReportTracker:
     def leader(self, now: float) -> str | None:
         """Return the gateway that most recently reported being the leader, or None."""
         newest = reversed(self._reports.values())
-        return next((entry.name for entry, received_at in newest if entry.leads and now - received_at < SILENT_SECONDS), None)
+        return next(
+            (
+                entry.name
+                for entry, received_at in newest
+                if entry.leads and now - received_at < SILENT_SECONDS
+            ),
+            None,
+        )
 
     def step_reports(self, rollout: Rollout) -> dict[str, ReportedRollout]:
         """Return each member's report for the current step of a rollout."""
@@ -76,7 +83,9 @@ class ReportTracker:
         step_reports = self.step_reports(rollout).values()
         old = total(VariantCount(*entry.old) for entry in step_reports)
         before = total(VariantCount(*entry.before) for entry in step_reports)
-        return total(VariantCount(*entry.new) for entry in step_reports), old if old.requests else before
+        return total(
+            VariantCount(*entry.new) for entry in step_reports
+        ), old if old.requests else before
 
     def feed_events(self, machine: RolloutMachine, rollout: Rollout, now: float) -> None:
         """Feed the events of a rollout's current step to its state machine."""
@@ -113,14 +122,20 @@ class ReportTracker:
         new, old = self.traffic(rollout)
         machine.compare(new, old)
         for name in progress.members:
-            if silence[name] >= FORGET_SECONDS or self._has_left(name, rollout, now - stale_seconds):
+            if silence[name] >= FORGET_SECONDS or self._has_left(
+                name, rollout, now - stale_seconds
+            ):
                 machine.leave(name)
         if machine.progress.step != progress.step:
             return  # the reports refer to the previous step
-        machine.record_answers(answers, {name: entry.refusal for name, entry in step_reports.items()})
+        machine.record_answers(
+            answers, {name: entry.refusal for name, entry in step_reports.items()}
+        )
         if is_connected and now - self._listening_since >= timeout:
             machine.expire()
-        if progress.state is RolloutState.PAUSED and self._all_still_reporting(rollout, now - stale_seconds):
+        if progress.state is RolloutState.PAUSED and self._all_still_reporting(
+            rollout, now - stale_seconds
+        ):
             machine.promote_if_due(new.requests)
 
     def why_not_promoted(self, rollout: Rollout, unix_time: float) -> str:
@@ -154,7 +169,8 @@ class ReportTracker:
             raise ActionRejected("not_in_rollout", message)
         if self._silence_seconds(gateway, now) < min_silence:
             message = (
-                f"{gateway} has not been silent for {min_silence:g} s; if it is still running, drain it "
+                f"{gateway} has not been silent for {min_silence:g} s; if it is still running, "
+                "drain it "
                 "instead"
             )
             raise ActionRejected("gateway_still_reporting", message)

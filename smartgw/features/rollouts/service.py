@@ -19,7 +19,7 @@ from smartgw.base.readiness import Phase
 from smartgw.base.secrets import SECRETS
 from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.base.telemetry.problem import Finding, Subject
-from smartgw.base.telemetry.traffic_counts import VariantKey, TrafficCounts
+from smartgw.base.telemetry.traffic_counts import TrafficCounts, VariantKey
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.events import EventKind, summarize_names
@@ -44,11 +44,11 @@ from smartgw.features.rollouts.records import (
     Pinned,
     Rollout,
     RolloutState,
+    active_rollouts,
     generation_of,
     piece_key,
     rollout_in,
     stored_pieces,
-    active_rollouts,
 )
 from smartgw.features.rollouts.reports import ReportTracker, report_seconds
 from smartgw.features.rollouts.settings import RolloutsConfig
@@ -61,17 +61,17 @@ from smartgw.features.rollouts.writes import (
 from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.routing.canary import Canary
 from smartgw.routing.table import AppUpdate, PlatformUpdate
-from smartgw.state.desired import ConfigState, StateChange, StateDiff
+from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import (
     AUTHORSHIP,
     Authorship,
     ChangeRefused,
     Conflict,
-    StateStore,
     NameTaken,
+    StateStore,
     StateUnavailable,
 )
-from smartgw.state.kinds import key_of, describe_key
+from smartgw.state.kinds import describe_key, key_of
 from smartgw.state.store import JetStreamStore
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
@@ -138,7 +138,9 @@ class Participant:
         return tuple(
             item.model_copy(
                 update={
-                    variant: tuple(self._counts.get((item.id, item.step, variant == "new"), VariantCount()))
+                    variant: tuple(
+                        self._counts.get((item.id, item.step, variant == "new"), VariantCount())
+                    )
                     for variant in ("new", "old")
                 }
             )
@@ -180,7 +182,9 @@ def _state_after(desired: ConfigState, pinned: Pinned) -> ConfigState:
 def build_canary(rollout: Rollout, pinned: Pinned, after: ConfigState, share: int) -> Canary:
     """Convert a rollout to a data plane canary. `after` is the state with its change applied."""
     updates = {app_id: routing_update(after, app_id) for app_id in sorted(pinned.apps)}
-    valid_updates = [item for item in updates.values() if isinstance(item, AppUpdate | PlatformUpdate)]
+    valid_updates = [
+        item for item in updates.values() if isinstance(item, AppUpdate | PlatformUpdate)
+    ]
     if not share:
         # Don't load potentially harmful rules on a gateway that is not in a wave yet.
         valid_updates = [replace(item, rules=None) for item in valid_updates]
@@ -214,7 +218,9 @@ async def advance(durable: StateStore, rollout_id: str, events: RolloutEvents) -
             return None
         machine = _machine(desired, rollout)
         events(machine, rollout)
-        if machine.progress.wave > rollout.progress.wave and (reason := _rejection_reason(durable, rollout)):
+        if machine.progress.wave > rollout.progress.wave and (
+            reason := _rejection_reason(durable, rollout)
+        ):
             machine = _machine(desired, rollout)
             machine.roll_back(reason)
         if machine.progress == rollout.progress:
@@ -291,7 +297,9 @@ async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
     # If nothing changed, a previous leader already stored the change. Its generation is that of its
     # last write.
     last = None if committed.change else committed.before.stored([*pinned.change][-1])
-    return committed.generation if last is None else last.revision + committed.before.generation_offset
+    return (
+        committed.generation if last is None else last.revision + committed.before.generation_offset
+    )
 
 
 def _machine(desired: ConfigState, rollout: Rollout) -> RolloutMachine:
@@ -301,7 +309,9 @@ def _machine(desired: ConfigState, rollout: Rollout) -> RolloutMachine:
 def _rejection_reason(durable: StateStore, rollout: Rollout) -> str:
     """Return why the records of a rollout may not take effect now, or an empty string."""
     desired = durable.state
-    pinned = next((candidate for item, candidate in active_rollouts(desired) if item.id == rollout.id), None)
+    pinned = next(
+        (candidate for item, candidate in active_rollouts(desired) if item.id == rollout.id), None
+    )
     if pinned is None:
         return ""
     for name in () if rollout.rights.can_access(None) else rollout.tenants or ():
@@ -391,7 +401,10 @@ class Rollouts:
         """Handle a change to the applied state."""
         if difference.of(ROLLOUTS):
             in_progress = [*active_rollouts(desired)]
-            before, self._rollouts = self._rollouts, {rollout.id: rollout for rollout, _ in in_progress}
+            before, self._rollouts = (
+                self._rollouts,
+                {rollout.id: rollout for rollout, _ in in_progress},
+            )
             self._apps = frozenset(app for _, pinned in in_progress for app in pinned.apps)
             for rollout_id in before | self._rollouts:
                 self._record_stage_change(before.get(rollout_id), rollout_in(desired, rollout_id))
@@ -454,7 +467,9 @@ class Rollouts:
 
     async def _run_participant(self) -> None:
         while True:
-            sizes = [len(item.progress.members) for item in self._rollouts.values() if item.progress.wave]
+            sizes = [
+                len(item.progress.members) for item in self._rollouts.values() if item.progress.wave
+            ]
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(report_seconds(max(sizes)) if sizes else None):
                     await self._changed.wait()
@@ -494,7 +509,9 @@ class Rollouts:
         for rollout, _ in in_progress:
             await advance(store, rollout.id, self._feed_events)
         for rollout, pinned in in_progress:
-            if rollout.progress.state.is_terminal and await finish(store, rollout, pinned, self._name):
+            if rollout.progress.state.is_terminal and await finish(
+                store, rollout, pinned, self._name
+            ):
                 self._record_end(rollout_in(store.state, rollout.id) or rollout)
 
     async def _reauthorize_next(self, store: JetStreamStore) -> None:

@@ -159,9 +159,14 @@ def shares_by_wave(
     order = sorted(gateways, key=lambda name: sha256(f"{rollout_id}/{name}".encode()).digest())
     custom_waves = [(wave.gateways, wave.callers) for wave in strategy.waves or ()]
     waves = [dict.fromkeys(order, 0)]
-    for selector, callers in (*_STRATEGIES.get(strategy.strategy or "", custom_waves), (order, ALL)):
+    for selector, callers in (
+        *_STRATEGIES.get(strategy.strategy or "", custom_waves),
+        (order, ALL),
+    ):
         before = waves[-1]
-        if increases := {name: callers for name in _select_gateways(selector, order) if before[name] < callers}:
+        if increases := {
+            name: callers for name in _select_gateways(selector, order) if before[name] < callers
+        }:
             waves.append(before | increases)
     return waves[1:] or waves
 

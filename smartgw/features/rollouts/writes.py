@@ -13,8 +13,8 @@ from smartgw.features.apps.records import (
     App,
     app_key,
     app_of_key,
-    is_fact,
     app_of_rules_key,
+    is_fact,
     rules_key,
     with_facts,
     with_narrower_facts,
@@ -27,19 +27,19 @@ from smartgw.features.rollouts.records import (
     Pinned,
     Rollout,
     RolloutState,
+    active_rollouts,
     generation_of,
     piece_key,
     pieces_of,
     rollouts_in,
-    active_rollouts,
 )
 from smartgw.features.tenants.entitlements import QuotaExceeded, tenant_in
 from smartgw.features.tenants.grants import shared_deployments
 from smartgw.features.tenants.quotas import Quota
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken
-from smartgw.state.kinds import Record, claims_of, key_of, kind_of, describe_key
+from smartgw.state.kinds import Record, claims_of, describe_key, key_of, kind_of
 
 _RESERVED_FOR_PLATFORM: Final = 5
 _WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
@@ -88,7 +88,11 @@ def check_order(desired: ConfigState, facts: StateChange, rest: StateChange) -> 
     for key, app in facts.items():
         old = desired.record(key)
         widens_access = with_facts(old, app) != with_narrower_facts(old, app)
-        if widens_access and isinstance(app, App) and {*map(rules_key, (app.app_id, PLATFORM))} & {*rest}:
+        if (
+            widens_access
+            and isinstance(app, App)
+            and {*map(rules_key, (app.app_id, PLATFORM))} & {*rest}
+        ):
             message = (
                 f"{describe_key(key)} would immediately accept more callers while still using its "
                 "old rules; change its state, callers and exposure after the rollout instead"
@@ -151,7 +155,11 @@ def initial_records(desired: ConfigState, rollout: Rollout, change: StateChange)
     for name in new.names:
         for holder in {*desired.claimants(name)} - change.keys():
             raise NameTaken.claimed_by(name, holder)
-    oldest = [stored.id for stored in rollouts_in(desired)[MAX_STORED_ROLLOUTS - 1 :] if stored.id not in others]
+    oldest = [
+        stored.id
+        for stored in rollouts_in(desired)[MAX_STORED_ROLLOUTS - 1 :]
+        if stored.id not in others
+    ]
     return {
         **dict.fromkeys(piece_key(rollout_id, HEAD_PIECE) for rollout_id in oldest),
         **{key_of(piece): piece for piece in (*pieces_of(rollout.id, change), rollout.piece())},

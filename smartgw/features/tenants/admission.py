@@ -21,11 +21,11 @@ from smartgw.base.os import descriptors
 from smartgw.base.rights import DEFAULT_TENANT, ServiceRights
 from smartgw.control.api.operations import (
     MAX_BODY,
-    OperationScope,
     Access,
     Admission,
     OnBytes,
     Operation,
+    OperationScope,
     app_in_path,
     unmetered,
 )
@@ -56,15 +56,21 @@ class TenantAdmission(Admission):
     """
 
     def __init__(
-        self, durable: Callable[[], StateStore | None], listener_requests: Counter[bool] | None = None
+        self,
+        durable: Callable[[], StateStore | None],
+        listener_requests: Counter[bool] | None = None,
     ) -> None:
         self.gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: ()
         """Returns the tenants that a remote gateway serves."""
         self._durable = durable
         self._windows = Table(_MINUTE, _MAX_WINDOWS)
         self._in_progress: Counter[str] = Counter()
-        self._listener_requests: Counter[bool] = Counter() if listener_requests is None else listener_requests
-        self._large_write_locks: WeakValueDictionary[frozenset[str], asyncio.Lock] = WeakValueDictionary()
+        self._listener_requests: Counter[bool] = (
+            Counter() if listener_requests is None else listener_requests
+        )
+        self._large_write_locks: WeakValueDictionary[frozenset[str], asyncio.Lock] = (
+            WeakValueDictionary()
+        )
 
     @cached_property
     def sessions(self) -> "TenantAdmission":
@@ -111,7 +117,11 @@ class TenantAdmission(Admission):
                 return
         accounts = self
         tenants = None if caller is None else caller.rights.tenants
-        if caller is not None and caller.role is Role.SESSION and operation.scope is OperationScope.APP:
+        if (
+            caller is not None
+            and caller.role is Role.SESSION
+            and operation.scope is OperationScope.APP
+        ):
             accounts = self.sessions
             tenants = self._app_tenants(app_in_path(request, operation))
             if operation.writes and tenants:
@@ -170,7 +180,9 @@ class TenantAdmission(Admission):
             limit = self._tenant(name).limit(Quota.CONCURRENT_REQUESTS)
             if usage >= limit and not fair_share_only:
                 quota = Quota.CONCURRENT_REQUESTS
-                raise _quota_error(name, quota, limit=limit, usage=usage, requested=1, retry_after=1)
+                raise _quota_error(
+                    name, quota, limit=limit, usage=usage, requested=1, retry_after=1
+                )
             if not can_acquire_share(shared, self._listener_requests[internal], usage):
                 message = "Too many tenant API requests are in progress. Retry later."
                 raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field
 
+from smartgw.base.encryption import DecryptionError, Encryptor, load_encryptor, sealed_by
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name, secret_key
-from smartgw.base.vault import DecryptionError, Encryptor, load_encryptor, sealed_by
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.models import (
     Id,
@@ -23,19 +23,19 @@ from smartgw.control.api.models import (
     request_model,
 )
 from smartgw.control.api.operations import (
-    OperationScope,
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
 )
 from smartgw.control.api.resources import (
-    STATE_UNAVAILABLE,
     DELETED,
     REFUSED,
-    StoreProvider,
+    STATE_UNAVAILABLE,
     Records,
+    StoreProvider,
     no_state,
     unavailable,
 )
@@ -45,7 +45,7 @@ from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.entitlements import Ledger, PendingChanges, tenant_in
 from smartgw.features.tenants.quotas import QUOTAS, Quota
 from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import check_id
 

@@ -12,18 +12,18 @@ from itertools import chain
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.features.apps.queries import (
     app_tenant,
-    referenced_apps,
     get_rules,
     is_tenant_suspended,
     missing_plugin,
     name_holder,
+    referenced_apps,
 )
 from smartgw.features.apps.records import APPS, App, RulesHead, app_key, app_of_key, rules_key
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in, tenant_in
 from smartgw.features.tenants.grants import NotAllowed, UnknownApp, check_grants, deployed_apps
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw.state.kinds import HasFile, describe_key
 
@@ -55,7 +55,9 @@ def check_tenant_suspension(desired: ConfigState, change: StateChange) -> None:
     if author is None or author.rights.tenants is None:
         return
     for key, record in change.items():
-        versions = [candidate for candidate in (desired.record(key), record) if candidate is not None]
+        versions = [
+            candidate for candidate in (desired.record(key), record) if candidate is not None
+        ]
         for version in versions:
             for tenant in author.rights.tenants.intersection(desired.tenants_of(version)):
                 if is_tenant_suspended(desired, tenant):
@@ -93,7 +95,9 @@ class SelfService:
         _check_deletions(after, change)
         # An app without a record belongs to the default tenant.
         if names and not author.rights.can_access(DEFAULT_TENANT):
-            for name in sorted(names.intersection(chain(self._hosted(), _reserved_app_ids(desired)))):
+            for name in sorted(
+                names.intersection(chain(self._hosted(), _reserved_app_ids(desired)))
+            ):
                 raise NameTaken(name, name)
 
     def _check_python(self, before: ConfigState, after: ConfigState, app_id: str) -> None:

@@ -30,9 +30,9 @@ from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.features.tenants.records import TENANTS, Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
-from smartgw.state.kinds import Record, encode, kind_for, kind_of, describe_key
+from smartgw.state.kinds import Record, describe_key, encode, kind_for, kind_of
 
 _FLAT_BYTES: Final = 1_000
 """Fixed size charged for a domain claim or remote gateway, since gateways update these records."""
@@ -89,7 +89,9 @@ class _View:
 
     def document(self, head: RulesHead) -> bytes:
         parts = (self.record(rules_part_key(head.app_id, name)) for name in head.parts)
-        return head.content + b"".join(part.content for part in parts if isinstance(part, RulesPart))
+        return head.content + b"".join(
+            part.content for part in parts if isinstance(part, RulesPart)
+        )
 
 
 def tenants_touched(desired: ConfigState, change: StateChange) -> set[str]:
@@ -276,7 +278,9 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
     try:
         rules = json.loads(document)
         upstreams = (rules.get("upstreams") or {}).values()
-        checked = sum(len(upstream.get("urls") or ()) for upstream in upstreams if upstream.get("check"))
+        checked = sum(
+            len(upstream.get("urls") or ()) for upstream in upstreams if upstream.get("check")
+        )
         limits = {json.dumps(entry): entry["rate_limit"] for entry in _limit_entries(rules)}
         windows = [_Window(int(settings["window"])) for settings in limits.values()]
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
@@ -361,7 +365,11 @@ class Entitlements:
                     grown_secrets.add(key)
             elif record is None and isinstance(before, Secret | Tenant):
                 deleted.append(before)
-        after = desired.with_change(change)[0] if apps_with_new_rules or grown_secrets or deleted else desired
+        after = (
+            desired.with_change(change)[0]
+            if apps_with_new_rules or grown_secrets or deleted
+            else desired
+        )
         for one in deleted:
             self._check_unused(after, one)
         # A tenant's own record adds no usage, and one change can have a thousand of them.
@@ -370,7 +378,9 @@ class Entitlements:
             self._check_quotas(desired, change, _tenant_after(desired, change, name))
         for app_id in sorted(apps_with_new_rules):
             _check_rules(after, app_id)
-        for app_id in sorted(apps_with_new_rules.union(apps_using(after, grown_secrets) if grown_secrets else ())):
+        for app_id in sorted(
+            apps_with_new_rules.union(apps_using(after, grown_secrets) if grown_secrets else ())
+        ):
             _check_expansion(after, app_id)
 
     def _check_quotas(self, desired: ConfigState, change: StateChange, tenant: Tenant) -> None:
@@ -388,8 +398,15 @@ class Entitlements:
             count = self._ledger.usage(desired, record.tenant)[Quota.APPS]
             users = [f"its apps ({count:,}); delete or move them first"] if count else []
         if users:
-            suffix = f" and {len(users) - _MAX_USERS_IN_MESSAGE} more" if len(users) > _MAX_USERS_IN_MESSAGE else ""
-            message = f"{describe_key(record.key)} is needed by {', '.join(users[:_MAX_USERS_IN_MESSAGE])}{suffix}"
+            suffix = (
+                f" and {len(users) - _MAX_USERS_IN_MESSAGE} more"
+                if len(users) > _MAX_USERS_IN_MESSAGE
+                else ""
+            )
+            message = (
+                f"{describe_key(record.key)} is needed by "
+                f"{', '.join(users[:_MAX_USERS_IN_MESSAGE])}{suffix}"
+            )
             raise ChangeRefused("in_use", message)
 
 
@@ -447,7 +464,8 @@ def _check_expansion(desired: ConfigState, app_id: str) -> None:
     total = sum(sizes.get(name, 0) for name in find_secret_references(get_rules(desired, app_id)))
     if total > MAX_REVEALED_BYTES:
         message = (
-            f"The secrets in the {describe_key(rules_key(app_id))} would expand to {total:,} bytes, "
+            f"The secrets in the {describe_key(rules_key(app_id))} would expand to {total:,} "
+            "bytes, "
             f"but the maximum is {MAX_REVEALED_BYTES:,}. Use fewer or shorter secrets."
         )
         raise ChangeRefused("secrets_too_large", message)

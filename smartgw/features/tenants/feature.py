@@ -13,7 +13,7 @@ from smartgw.features.tenants.api import SecretsApi, TenantsApi
 from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
 from smartgw.features.tenants.records import KINDS
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeCheck, authorship
 from smartgw.state.kinds import HasFile, kind_at
 from smartgw_hosts.registry.records import HostRecord

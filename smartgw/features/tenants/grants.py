@@ -18,7 +18,7 @@ from smartgw.features.tenants.entitlements import rules_in
 from smartgw.routing.access_policy import LlmPolicy
 from smartgw.routing.model_catalog import Catalog
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 
 _REWRITING_PLUGINS = frozenset(("rewrite", "python"))
@@ -60,7 +60,9 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
                 apps_with_hostnames.append(record)
             if _deployments(record):
                 catalogs.add(record.app_id)
-            moves_app |= isinstance(before, App) and before.effective_tenant != record.effective_tenant
+            moves_app |= (
+                isinstance(before, App) and before.effective_tenant != record.effective_tenant
+            )
         elif (app_id := app_of_rules_key(key)) and _deployments(get_app(desired, app_id)):
             catalogs.add(app_id)
     if moves_app:
@@ -124,14 +126,18 @@ def _check_claim(
         raise NameTaken.claimed_by(claim.domain, app_key(holder))
 
 
-def _check_hostnames(before: ConfigState, after: ConfigState, app: App, rights: ServiceRights) -> None:
+def _check_hostnames(
+    before: ConfigState, after: ConfigState, app: App, rights: ServiceRights
+) -> None:
     """Reject new hostnames under a wildcard of another tenant or of a suspended app."""
     old = get_app(before, app.app_id)
     for name in sorted({*app.hostnames}.difference(() if old is None else old.hostnames)):
         holder = get_app(after, name_holder(after, wildcard_of(name)) or "")
         if holder is None or holder.app_id == app.app_id:
             continue
-        is_platform_override = app.effective_tenant == DEFAULT_TENANT and rights.can_access(holder.effective_tenant)
+        is_platform_override = app.effective_tenant == DEFAULT_TENANT and rights.can_access(
+            holder.effective_tenant
+        )
         if holder.effective_tenant != app.effective_tenant and not is_platform_override:
             raise NameTaken.claimed_by(name, app_key(holder.app_id))
         takes_over = name_holder(before, name) is None
@@ -147,7 +153,9 @@ def _suspended_error(app_id: str, name: str) -> NotAllowed:
 # ---- models ----
 
 
-def _check_catalog(before: ConfigState, after: ConfigState, app_id: str, rights: ServiceRights) -> None:
+def _check_catalog(
+    before: ConfigState, after: ConfigState, app_id: str, rights: ServiceRights
+) -> None:
     """Allow a tenant to keep or remove deployments on other tenants' apps, but not edit them."""
     old = get_app(before, app_id)
     new = get_app(after, app_id)
@@ -162,10 +170,14 @@ def _check_catalog(before: ConfigState, after: ConfigState, app_id: str, rights:
     for model, deployment_id, deployed in sorted(shared - granted):
         if all(deployed != known for _, _, known in granted):
             raise UnknownApp(deployed)
-        raise _platform_only_error(app_id, f'add model "{model}" as deployment "{deployment_id}" of that app')
+        raise _platform_only_error(
+            app_id, f'add model "{model}" as deployment "{deployment_id}" of that app'
+        )
     for model, deployment_id, _ in sorted(shared):
         if _overrides(new, model, deployment_id) != _overrides(old, model, deployment_id):
-            raise _platform_only_error(app_id, f'change the llm settings of deployment "{deployment_id}"')
+            raise _platform_only_error(
+                app_id, f'change the llm settings of deployment "{deployment_id}"'
+            )
         if _fallback_on(new, model) - _fallback_on(old, model):
             # Calls that fail with these statuses may have run, and would no longer be charged.
             raise _platform_only_error(app_id, f'add to fallback_on of model "{model}"')
@@ -209,7 +221,9 @@ def _app_budget(catalog: App | None) -> float:
     return math.inf if budget is None or budget.app is None else budget.app
 
 
-def _check_new_grants(before: ConfigState, after: ConfigState, app_id: str, *, is_written: bool) -> None:
+def _check_new_grants(
+    before: ConfigState, after: ConfigState, app_id: str, *, is_written: bool
+) -> None:
     """Reject changes that would grant cross-tenant access as a side effect."""
     old = shared_deployments(before, get_app(before, app_id))
     added = shared_deployments(after, get_app(after, app_id)) - old
@@ -262,7 +276,9 @@ def _catalog(catalog: App | None) -> Catalog:
 
 def _overrides(catalog: App | None, model: str, deployment_id: str) -> Mapping[str, object]:
     deployments = _catalog(catalog).models[model]
-    return next(deployment.llm for deployment in deployments if deployment.deployment_id == deployment_id)
+    return next(
+        deployment.llm for deployment in deployments if deployment.deployment_id == deployment_id
+    )
 
 
 def _fallback_on(catalog: App | None, model: str) -> set[int]:

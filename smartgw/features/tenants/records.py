@@ -17,7 +17,7 @@ from smartgw.features.apps.records import App
 from smartgw.features.apps.rules_upgrade import RENAMED_PLUGINS
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 from smartgw.proxy.plugins.registry import PLUGINS
-from smartgw.state.desired import ConfigState, Draft, Entry, record_of
+from smartgw.state.config_state import ConfigState, Draft, Entry, record_of
 from smartgw.state.kinds import Kind
 
 TENANTS: Final = "tenants"

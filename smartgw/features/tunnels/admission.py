@@ -7,7 +7,7 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.routing.tunnels import HandshakeNonce
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.tunnel.opening import HandshakeReason, HandshakeRefused, TunnelHandshake
+from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,11 @@ class Admission:
 
 
 def authorize_handshake(
-    handshake: TunnelHandshake, nonce: HandshakeNonce | None, trust: TunnelTrust, now: float, wall: float
+    handshake: TunnelHandshake,
+    nonce: HandshakeNonce | None,
+    trust: TunnelTrust,
+    now: float,
+    wall: float,
 ) -> Admission:
     """Validate a handshake. Raises HandshakeRefused for the first failed check, in 13.3 order.
 
@@ -106,7 +110,9 @@ def authorize_handshake(
         token = _valid_token(handshake, trust, wall)
         enrollment = Enrollment(host_id, description.key, trust.cluster, token.apps)
     elif enrollment.expires is not None and enrollment.expires <= wall:
-        raise HandshakeRefused(HandshakeReason.EXPIRED_ENROLLMENT, "the host's enrollment has expired")
+        raise HandshakeRefused(
+            HandshakeReason.EXPIRED_ENROLLMENT, "the host's enrollment has expired"
+        )
     apps = allowed_apps(enrollment, description.apps)
     if not unconfirmed:
         check_boot(handshake, trust.boots)
@@ -157,4 +163,6 @@ def not_enrolled() -> HandshakeRefused:
 
 def token_exhausted() -> HandshakeRefused:
     """Return the error for a token that has expired or has no uses left."""
-    return HandshakeRefused(HandshakeReason.TOKEN_OVER, "the enrollment token is used up or has expired")
+    return HandshakeRefused(
+        HandshakeReason.TOKEN_OVER, "the enrollment token is used up or has expired"
+    )

@@ -17,7 +17,7 @@ from smartgw.features.tunnels.data.extension import HANDOVER_BEGAN
 from smartgw.features.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
 from smartgw.features.tunnels.service import HostTunnels
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class TunnelsFeature(Feature):
@@ -33,7 +33,10 @@ class TunnelsFeature(Feature):
         self._hosts = context.feature(HostsFeature)
         self._successors: Sequence[TunnelReplica] = ()
         self.service = HostTunnels(
-            context, self._hosts.state, self._hosts.dialed, on_hosts=self._hosts.known.apply_tunneled
+            context,
+            self._hosts.state,
+            self._hosts.dialed,
+            on_hosts=self._hosts.known.apply_tunneled,
         )
         self._hosts.tunnel_address = self.service.address_of
         self._reported_replicas: tuple[tuple[str, str], ...] = ()
@@ -73,7 +76,9 @@ class TunnelsFeature(Feature):
 
     async def take_over(self, takeover: Takeover) -> None:
         """Make every process hold requests for the tunneled hosts that are about to reconnect."""
-        await takeover.sync({"places": [[replica.place_id, replica.url] for replica in self.service.own_replicas]})
+        await takeover.sync(
+            {"places": [[replica.place_id, replica.url] for replica in self.service.own_replicas]}
+        )
         expected = takeover.state.get("dialled", ())
         self.service.expect(expected)
         if not expected:

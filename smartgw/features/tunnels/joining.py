@@ -28,12 +28,12 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.tunnels.admission import not_enrolled, token_exhausted
 from smartgw.features.tunnels.settings import TunnelsConfig
-from smartgw.state.desired import ConfigState, Stored
+from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.interface import (
     ChangeRefused,
     Conflict,
-    StateStore,
     NameTaken,
+    StateStore,
     StateUnavailable,
 )
 from smartgw_hosts.protocol.enrollment import Enrollment, check_patterns
@@ -43,7 +43,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.tunnel.opening import HandshakeReason, HandshakeRefused
+from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused
 
 FRESH_APPROVAL_SECONDS: Final = 300.0
 """How long an approval is cached before the verifier is queried again."""
@@ -250,7 +250,9 @@ def _with_host(
     *,
     now: float,
 ) -> EnrollmentToken:
-    """Return the token with the host enrolled. `now` is in Unix seconds. Raises HandshakeRefused."""
+    """Return the token with the host enrolled. `now` is in Unix seconds.
+    Raises HandshakeRefused.
+    """
     if token.digest != request.token.digest:
         raise not_enrolled()  # the token was replaced after the request was checked
     key = dict(token.hosts).get(request.host_id)
@@ -362,7 +364,9 @@ class HostVerifier:
         await cancel_and_wait(*self._renewals)
 
     async def _reverify(self, claim: HostClaim) -> None:
-        with contextlib.suppress(_VerifierUnavailable):  # an unavailable verifier never closes tunnels
+        with contextlib.suppress(
+            _VerifierUnavailable
+        ):  # an unavailable verifier never closes tunnels
             await self._query(claim)
 
     async def _query(self, claim: HostClaim) -> Enrollment | None:
@@ -394,7 +398,12 @@ class HostVerifier:
             path = config.verifier_token_file
             token = "" if path is None else path.read_text().strip()
             status, body, _ = await fetch(
-                config.verifier_url or "", self._resolver, _MAX_RESPONSE_BYTES, _VERIFIER_TIMEOUT, json_body=payload, token=token
+                config.verifier_url or "",
+                self._resolver,
+                _MAX_RESPONSE_BYTES,
+                _VERIFIER_TIMEOUT,
+                json_body=payload,
+                token=token,
             )
         except TimeoutError:
             raise _VerifierUnavailable(f"did not respond within {_VERIFIER_TIMEOUT:g} s") from None

@@ -37,8 +37,8 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tunnels.admission import (
     TunnelTrust,
     allowed_apps,
-    check_boot,
     authorize_handshake,
+    check_boot,
     not_enrolled,
 )
 from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
@@ -56,12 +56,12 @@ from smartgw.proxy.worker.topics import WORKER_EXITED, Handlers
 from smartgw.routing.tunnels import (
     HANDOVER_SECONDS,
     AdmittedTunnel,
-    HandshakeRequest,
     EndedTunnel,
+    HandshakeRequest,
     RefusedTunnel,
     TunnelReplica,
 )
-from smartgw.state.desired import ConfigState, Stored
+from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -75,7 +75,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.registry.records import HostRecord, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.tunnel.opening import HandshakeReason, HandshakeRefused, TunnelHandshake
+from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
 
 
 class Siblings:
@@ -103,7 +103,9 @@ class Siblings:
         if heartbeat.nats is None or (live and self.all_reporting):
             return ()
         reports = (report for report, _ in self._book.last(time.monotonic()))
-        siblings = (entry for entry in reports if entry.cluster == self._cluster and not entry.tenants)
+        siblings = (
+            entry for entry in reports if entry.cluster == self._cluster and not entry.tenants
+        )
         urls = {url for report in siblings for _, url in report.places}
         return [TunnelReplica(place_id="", url=url) for url in sorted({"", *urls})]
 
@@ -265,7 +267,11 @@ class HostTunnels:
     def _count_before_restart(self) -> int:
         """Return how many hosts had tunnels before a restart, or 0 after `unhealthy_ttl`."""
         expires_at = self._started_at + self._gateway.settings.discovery.unhealthy_ttl
-        return 0 if self._is_successor or time.monotonic() >= expires_at else self._state.tunneled_before
+        return (
+            0
+            if self._is_successor or time.monotonic() >= expires_at
+            else self._state.tunneled_before
+        )
 
     def _expected_count(self) -> int:
         """Return the expected host count, based on the last run and on sibling gateways."""
@@ -425,7 +431,9 @@ class HostTunnels:
             return await self._authorize(pending)
         except Exception:  # the host must get a response even after an internal error
             _log.exception("failed to process a tunnel handshake")
-            self.hosts.remove_tunnel((pending.place_id, pending.number), TunnelEnd.LOST, time.monotonic())
+            self.hosts.remove_tunnel(
+                (pending.place_id, pending.number), TunnelEnd.LOST, time.monotonic()
+            )
             self._release(pending.place_id, pending.number)
             return RefusedTunnel(HandshakeReason.NOT_READY, "internal gateway error; try again")
 
@@ -434,7 +442,9 @@ class HostTunnels:
         claims, description = handshake.claims, handshake.description
         trust, now, wall = self._trust(pending), time.monotonic(), time.time()
         verified = self._verifier.enrollment(claims.host_id)
-        known = trust.is_enrolled(handshake) or (verified is not None and verified.key == description.key)
+        known = trust.is_enrolled(handshake) or (
+            verified is not None and verified.key == description.key
+        )
         # The token's use limit applies instead, because many hosts may share one address.
         has_valid_token = not known and trust.has_valid_token(handshake, wall)
         if wait := self._anonymous_limit.wait(caller, now, known=known or has_valid_token):
@@ -470,8 +480,12 @@ class HostTunnels:
                 HandshakeReason.OVERLOADED, "this host has too many tunnels to this gateway"
             )
         # Counted after the signature check, so that nobody else can use up a host's allowance.
-        if wait := self._open_rate_limit.wait(f"{claims.host_id} {pending.place_id}", now, known=False):
-            detail = f"this host has opened {_MAX_OPENS_PER_MINUTE} tunnels to this gateway within 60 s"
+        if wait := self._open_rate_limit.wait(
+            f"{claims.host_id} {pending.place_id}", now, known=False
+        ):
+            detail = (
+                f"this host has opened {_MAX_OPENS_PER_MINUTE} tunnels to this gateway within 60 s"
+            )
             return RefusedTunnel(HandshakeReason.TOO_MANY, detail, wait)
         grant = self._grant_of(claims.host_id, description.key)
         holder = self._holder(grant.apps if isinstance(grant, Enrollment) else admission.apps)
@@ -483,7 +497,9 @@ class HostTunnels:
             text = f"rejected a tunnel from {claims.host_id}: {detail}; raise the open file limit"
             self._rate_limited_log(logging.WARNING, "share", text)
             return RefusedTunnel(HandshakeReason.OVERLOADED, detail)
-        self.hosts.add_tunnel((pending.place_id, pending.number), handshake, grant, time.monotonic())
+        self.hosts.add_tunnel(
+            (pending.place_id, pending.number), handshake, grant, time.monotonic()
+        )
         self._remember_pins(claims.host_id, description.key)
         self._publish_and_poll()
         return AdmittedTunnel(
@@ -589,7 +605,9 @@ class HostTunnels:
         if not self.siblings.all_reporting:
             return  # they may be connected to a silent gateway, and removal is permanent
         reports = self.siblings.reports()
-        expired = {entry for entry in self.idle() if all(entry in report.idle for report in reports)}
+        expired = {
+            entry for entry in self.idle() if all(entry in report.idle for report in reports)
+        }
         for token in list(self._tokens.values()) if expired else ():
             remaining = token.without_hosts(expired)
             if token.ephemeral and remaining != token:
@@ -641,10 +659,14 @@ class HostTunnels:
         """Record that a tunnel has closed."""
         now, reason = time.monotonic(), on_tunnel_closed.end
         self._release(on_tunnel_closed.place_id, on_tunnel_closed.number)
-        tunnel = self.hosts.remove_tunnel((on_tunnel_closed.place_id, on_tunnel_closed.number), reason, now)
+        tunnel = self.hosts.remove_tunnel(
+            (on_tunnel_closed.place_id, on_tunnel_closed.number), reason, now
+        )
         if tunnel is not None:
             text = f"tunnel from {tunnel.host_id} to replica {on_tunnel_closed.place_id}"
-            self._rate_limited_log(logging.INFO, reason, f"{text} closed after {now - tunnel.since:.0f} s: {reason}")
+            self._rate_limited_log(
+                logging.INFO, reason, f"{text} closed after {now - tunnel.since:.0f} s: {reason}"
+            )
         self._publish()
 
     def on_worker_exited(self, replica_id: str) -> None:
@@ -655,7 +677,9 @@ class HostTunnels:
 
     def _publish(self) -> None:
         gateway, local = self._gateway, self.own_replicas
-        others = (TunnelReplica(*entry) for report in self.siblings.reports() for entry in report.places)
+        others = (
+            TunnelReplica(*entry) for report in self.siblings.reports() for entry in report.places
+        )
         # Successors are advertised only briefly, or hosts would keep dialing them after they exit.
         successors = self._successors if time.monotonic() < self._successors_until else ()
         replicas = (*local, *successors, *others, *self.siblings.unknown_replicas())
@@ -663,7 +687,9 @@ class HostTunnels:
             self._replicas = replicas
             gateway.data_plane.publish(REPLICAS, replicas)
         if local:  # the count drops during a drain, so it is not saved then
-            self._state.set_tunneled_count(max(self.hosts.connected_count, self._count_before_restart()))
+            self._state.set_tunneled_count(
+                max(self.hosts.connected_count, self._count_before_restart())
+            )
         updates, removed = self.hosts.changes()
         if updates or removed:
             self._on_hosts(updates, removed)

@@ -69,14 +69,18 @@ def scopes_allow(scopes: Iterable[str], method: bytes, target: bytes) -> bool:
     path, ambiguous = target.partition(b"?")[0], None
     for text in scopes:
         scope = parse_scope(text)
-        effective_method = b"GET" if method == b"HEAD" and method not in (scope.methods or ()) else method
+        effective_method = (
+            b"GET" if method == b"HEAD" and method not in (scope.methods or ()) else method
+        )
         if scope.methods is not None and effective_method not in scope.methods:
             continue
         if scope.is_prefix and scope.path == _ROOT_PATH:
             return True
         if ambiguous is None:
             ambiguous = is_ambiguous_path(path)
-        if not ambiguous and (path.startswith(scope.path) if scope.is_prefix else path == scope.path):
+        if not ambiguous and (
+            path.startswith(scope.path) if scope.is_prefix else path == scope.path
+        ):
             return True
     return False
 
@@ -163,7 +167,10 @@ def verify_key(
     digest = api_key_digest(text)
     current_digest, previous_digest = _DUMMY_DIGEST, _DUMMY_DIGEST
     if key is not None:
-        current_digest, previous_digest = key.digest, _DUMMY_DIGEST if key.before is None else key.before[0]
+        current_digest, previous_digest = (
+            key.digest,
+            _DUMMY_DIGEST if key.before is None else key.before[0],
+        )
     matches_current = hmac.compare_digest(digest, current_digest)
     matches_previous = hmac.compare_digest(digest, previous_digest)
     if key is None or not (matches_current or matches_previous) or key.tenant != tenant:
@@ -178,7 +185,9 @@ def key_expiry(key: ApiKey, text: str) -> float | None:
     return key.before[1] if key.expires is None else min(key.expires, key.before[1])
 
 
-def check_key_access(key: ApiKey, expires_at: float | None, app_id: str, now: float) -> CallerRefusal | None:
+def check_key_access(
+    key: ApiKey, expires_at: float | None, app_id: str, now: float
+) -> CallerRefusal | None:
     """Return why an authenticated key is rejected for an app, or None if it is allowed."""
     if key.revoked is not None:
         return CallerRefusal(Reason.CREDENTIAL_REVOKED)

@@ -15,15 +15,15 @@ from smartgw.base.errors import Reason
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.rights import DEFAULT_TENANT
 from smartgw.proxy.auth.api_keys import (
-    UNRESTRICTED_SCOPE,
     PREFIX,
+    UNRESTRICTED_SCOPE,
     ApiKey,
     api_key_digest,
+    check_key_access,
     key_expiry,
     parse_key_id,
-    verify_key,
     scopes_allow,
-    check_key_access,
+    verify_key,
 )
 from smartgw.proxy.auth.issued_tokens import IssuedTokens
 from smartgw.proxy.plugins import consumers
@@ -38,7 +38,13 @@ from smartgw.routing.consumer import (
     may_use_model,
     rule_for,
 )
-from smartgw.routing.credentials import SUBPROTOCOL, PresentedCredential, has_key, extract_credential, without_keys
+from smartgw.routing.credentials import (
+    SUBPROTOCOL,
+    PresentedCredential,
+    extract_credential,
+    has_key,
+    without_keys,
+)
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport import headers
@@ -50,7 +56,9 @@ CHECK_INTERVAL_SECONDS: Final = 0.5
 _UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
 _REVOKED: Final = CallerRefusal(Reason.CREDENTIAL_REVOKED)
 _EXPIRED: Final = CallerRefusal(Reason.CREDENTIAL_EXPIRED)
-_NO_LONGER_ALLOWED: Final = CallerRefusal(Reason.NOT_ALLOWED, "the key no longer allows this request")
+_NO_LONGER_ALLOWED: Final = CallerRefusal(
+    Reason.NOT_ALLOWED, "the key no longer allows this request"
+)
 
 
 class CredentialWatch:
@@ -193,7 +201,11 @@ def _apply_key(
     if requires_caller(routed) and not old_consumer.groups <= new_consumer.groups:
         return _NO_LONGER_ALLOWED
     deployed = None if routed is None else routed.deployed
-    return None if deployed is None or may_use_model(new_consumer, deployed.model) else _NO_LONGER_ALLOWED
+    return (
+        None
+        if deployed is None or may_use_model(new_consumer, deployed.model)
+        else _NO_LONGER_ALLOWED
+    )
 
 
 def _app_refusal(exchange: Exchange, snapshot: Snapshot) -> CallerRefusal | None:
@@ -284,7 +296,9 @@ class Authenticator:
         self._auth = auth
         self._issued = IssuedTokens([(issuer.issuer, issuer.audience) for issuer in auth.issuer])
         self._header_cache.clear()
-        self._cookies = frozenset(issuer.cookie.encode() for issuer in _issuers(auth) if issuer.cookie)
+        self._cookies = frozenset(
+            issuer.cookie.encode() for issuer in _issuers(auth) if issuer.cookie
+        )
         if self._tokens is not None:
             self._tokens.configure(_issuers(auth), auth.max_clock_skew)
 
@@ -305,7 +319,9 @@ class Authenticator:
                 self._keys[key_id] = key, key.consumer
         self.watch.update_keys(changes)
 
-    def authenticate(self, exchange: Exchange, access: AccessPolicy | None) -> Reason | FilterAction | None:
+    def authenticate(
+        self, exchange: Exchange, access: AccessPolicy | None
+    ) -> Reason | FilterAction | None:
         """Authenticate a request under the app's access policy, which may be None."""
         if exchange.forward_token is not None:
             return self._record_result(exchange, self._check_forwarded_caller(exchange, access))
@@ -400,7 +416,9 @@ class Authenticator:
             return None
         from smartgw.proxy.auth.jwt import claimed_consumer
 
-        return claimed_consumer(credential, {issuer.issuer: "session" in issuer.roles for issuer in issuers})
+        return claimed_consumer(
+            credential, {issuer.issuer: "session" in issuer.roles for issuer in issuers}
+        )
 
     def _is_trusted(self, credential: ValidCredential) -> bool:
         return self._tokens is not None and self._tokens.is_trusted(credential)
@@ -443,7 +461,9 @@ class Authenticator:
             valid = self._verified_keys[cache_key] = result
         exchange.consumer = valid.consumer
         exchange.credential = valid.credential
-        if valid.scopes is not None and not scopes_allow(valid.scopes, request.method, request.target):
+        if valid.scopes is not None and not scopes_allow(
+            valid.scopes, request.method, request.target
+        ):
             return _OUT_OF_SCOPE
         return None if optional or access.keys else WRONG_KIND
 
@@ -464,7 +484,9 @@ class Authenticator:
         key, exchange.consumer = entry
         return refusal or _VerifiedKey(key, entry[1], text)
 
-    def _check_forwarded_caller(self, exchange: Exchange, access: AccessPolicy | None) -> CallerRefusal | None:
+    def _check_forwarded_caller(
+        self, exchange: Exchange, access: AccessPolicy | None
+    ) -> CallerRefusal | None:
         """Check the caller identity forwarded by a peer against local records (14.2)."""
         forward_token = exchange.forward_token
         assert forward_token is not None

@@ -49,7 +49,9 @@ class IssuedTokens:
                 items = [item.strip(b" \t") for item in value.split(separator)]
                 if others := [item for item in items if not _contains(item, payloads)]:
                     # The type marks lines that HTTP/2 must not compress (http2_fields.py).
-                    remaining.append(type(line)(b"%b: %b" % (name, (separator + b" ").join(others))))
+                    remaining.append(
+                        type(line)(b"%b: %b" % (name, (separator + b" ").join(others)))
+                    )
         return remaining
 
     def redact(self, lines: list[bytes]) -> list[bytes]:

@@ -18,7 +18,13 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from smartgw.base.errors import Reason
 from smartgw.base.jwks import ALGORITHMS, ED25519, MAX_NAME, IssuerKey, KeySet, parse_keys
-from smartgw.base.rights import ALL_RIGHTS, UNRESTRICTED_RIGHTS, Right, ServiceRights, rights_from_claims
+from smartgw.base.rights import (
+    ALL_RIGHTS,
+    UNRESTRICTED_RIGHTS,
+    Right,
+    ServiceRights,
+    rights_from_claims,
+)
 from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.consumer import (
     NO_ROLE,
@@ -187,7 +193,12 @@ def verify_token(
             refusal = Refusal.UNKNOWN_KEY
         elif unverified.algorithm not in key.algorithms:
             refusal = Refusal.WRONG_ALGORITHM
-    if refusal is not None or key is None or issuer is None or not isinstance(unverified, UnverifiedClaims):
+    if (
+        refusal is not None
+        or key is None
+        or issuer is None
+        or not isinstance(unverified, UnverifiedClaims)
+    ):
         _verify_signature(_DECOY_TOKEN, ED25519, _DECOY_KEY)
         return refusal or Refusal.MALFORMED
     payload = _verify_signature(str(token), unverified.algorithm, key)
@@ -202,7 +213,9 @@ def to_caller_refusal(refusal: Refusal) -> CallerRefusal:
     return CallerRefusal(Reason.CREDENTIAL_EXPIRED if expired else Reason.UNAUTHORIZED)
 
 
-def authorize_consumer(caller: Caller, access: AccessPolicy, *, optional: bool) -> Consumer | CallerRefusal:
+def authorize_consumer(
+    caller: Caller, access: AccessPolicy, *, optional: bool
+) -> Consumer | CallerRefusal:
     """Return the consumer for a verified token, or why the app rejects it.
 
     `optional` is true if the app is public or the caller needs no credential.
@@ -240,7 +253,9 @@ def _verify_signature(token: str, algorithm: str, key: IssuerKey) -> bytes | Non
         return None
 
 
-def _validate_claims(claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float) -> Caller | Refusal:
+def _validate_claims(
+    claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float
+) -> Caller | Refusal:
     audience = claims.get("aud")
     audiences = audience if isinstance(audience, list) else [audience]
     if not all(isinstance(entry, str) for entry in audiences) or len(audiences) > _MAX_AUDIENCES:
@@ -263,7 +278,9 @@ def _validate_claims(claims: Mapping[str, Any], issuer: Issuer, now: float, skew
         return Refusal.ROLE_NOT_GRANTED
     roles = _app_roles(claims, issuer.role_claim)
     try:
-        rights = rights_from_claims(claims, issuer.may) if role is Role.SERVICE else UNRESTRICTED_RIGHTS
+        rights = (
+            rights_from_claims(claims, issuer.may) if role is Role.SERVICE else UNRESTRICTED_RIGHTS
+        )
     except ValueError:
         return Refusal.BAD_CLAIMS
     return Caller(

@@ -17,11 +17,11 @@ from smartgw.proxy.auth.jwt import (
     Issuer,
     Refusal,
     Role,
-    peek_claims,
     authorize_consumer,
+    peek_claims,
+    to_caller_refusal,
     to_consumer,
     verify_token,
-    to_caller_refusal,
 )
 from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.consumer import CallerRefusal, Consumer, ValidCredential
@@ -62,7 +62,7 @@ class _CachedIssuer:
         waiting: the key ID and callback of each request that is waiting for the fetch.
     """
 
-    __slots__ = ("fetched_at", "fetching", "content", "issuer", "waiting")
+    __slots__ = ("content", "fetched_at", "fetching", "issuer", "waiting")
 
     def __init__(self, issuer: Issuer) -> None:
         self.issuer = issuer
@@ -75,7 +75,7 @@ class _CachedIssuer:
 class _VerifiedToken:
     """A verified token, with its authorization result cached for the last policy used."""
 
-    __slots__ = ("caller", "consumer", "credential", "optional", "access")
+    __slots__ = ("access", "caller", "consumer", "credential", "optional")
 
     def __init__(self, caller: Caller, credential: ValidCredential) -> None:
         self.caller = caller
@@ -122,7 +122,13 @@ class AppTokens:
         await cancel_and_wait(*self._tasks)
 
     def identify(
-        self, exchange: Exchange, credential: bytes, access: AccessPolicy, callback: AuthCallback, *, optional: bool
+        self,
+        exchange: Exchange,
+        credential: bytes,
+        access: AccessPolicy,
+        callback: AuthCallback,
+        *,
+        optional: bool,
     ) -> CallerRefusal | FilterAction | None:
         """See `Authenticator.identify`."""
         now = time.monotonic()
@@ -133,7 +139,9 @@ class AppTokens:
             if now < issuer.fetched_at + STALE_AFTER_SECONDS:
                 self._refresh(issuer, now)
                 return self._authorize(exchange, verified, access, optional=optional)
-        return self._verify(exchange, credential.decode("ascii"), digest, access, callback, optional)
+        return self._verify(
+            exchange, credential.decode("ascii"), digest, access, callback, optional
+        )
 
     def _verify(
         self,
@@ -147,14 +155,20 @@ class AppTokens:
         """Identify the caller when the token is not cached or its issuer's keys are stale."""
         now = time.monotonic()
         unverified = peek_claims(token)
-        cached_issuer = None if isinstance(unverified, Refusal) else self._issuers.get(unverified.issuer)
+        cached_issuer = (
+            None if isinstance(unverified, Refusal) else self._issuers.get(unverified.issuer)
+        )
         if cached_issuer is None or isinstance(unverified, Refusal):
             # Verify anyway, so that response timing reveals nothing.
-            return self._authorize(exchange, self._verify_and_cache(token, digest), access, optional=optional)
+            return self._authorize(
+                exchange, self._verify_and_cache(token, digest), access, optional=optional
+            )
         has_key = cached_issuer.issuer.keys.find(unverified.kid) is not None
         if has_key and now < cached_issuer.fetched_at + STALE_AFTER_SECONDS:
             self._refresh(cached_issuer, now)
-            return self._authorize(exchange, self._verify_and_cache(token, digest), access, optional=optional)
+            return self._authorize(
+                exchange, self._verify_and_cache(token, digest), access, optional=optional
+            )
 
         def on_keys(up_to_date: bool) -> None:
             if exchange.stopped:
@@ -170,7 +184,12 @@ class AppTokens:
         return FilterAction.WAIT
 
     def _authorize(
-        self, exchange: Exchange, verdict: _VerifiedToken | Refusal, access: AccessPolicy, *, optional: bool
+        self,
+        exchange: Exchange,
+        verdict: _VerifiedToken | Refusal,
+        access: AccessPolicy,
+        *,
+        optional: bool,
     ) -> CallerRefusal | None:
         if isinstance(verdict, Refusal):
             return to_caller_refusal(verdict)
@@ -244,7 +263,9 @@ class AppTokens:
         name = issuer.issuer.name
         covered = len(issuer.waiting)
         keys = issuer.issuer.keys
-        kid = next((key_id for key_id, _ in issuer.waiting if key_id and keys.find(key_id) is None), None)
+        kid = next(
+            (key_id for key_id, _ in issuer.waiting if key_id and keys.find(key_id) is None), None
+        )
         content: bytes | None = None
         up_to_date = False
         timed_out = False
@@ -265,7 +286,11 @@ class AppTokens:
         waiting = issuer.waiting
         issuer.waiting = []
         for position, (wanted_kid, resume) in enumerate(waiting):
-            if timed_out or keys.find(wanted_kid) is not None or (conclusive and position < covered):
+            if (
+                timed_out
+                or keys.find(wanted_kid) is not None
+                or (conclusive and position < covered)
+            ):
                 resume(up_to_date)
             else:
                 issuer.waiting.append((wanted_kid, resume))

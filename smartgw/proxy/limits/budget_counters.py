@@ -16,9 +16,9 @@ from smartgw.proxy.limits.shared_counters import (
     CHECK_FAILED,
     GRACE,
     Check,
+    CheckCallback,
     QueuedChecks,
     SharedCounters,
-    CheckCallback,
     ignore_reply,
     is_valid_reply,
 )
@@ -74,7 +74,9 @@ class BudgetCounters(SharedCounters):
             self._retired.pop().close()
         await super().stop()
 
-    def submit(self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str = "") -> bool:
+    def submit(
+        self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str = ""
+    ) -> bool:
         """Apply all of these charges or none. `callback` runs once, within the timeout.
 
         Returns:

@@ -27,7 +27,7 @@ class UnitBucket:
     parts without rounding. Times are in microseconds, truncated to milliseconds.
     """
 
-    __slots__ = ("_updated_ms", "_capacity", "_limit", "_max_parts", "_parts")
+    __slots__ = ("_capacity", "_limit", "_max_parts", "_parts", "_updated_ms")
 
     def __init__(self) -> None:
         self._parts = 0
@@ -79,7 +79,9 @@ class UnitBucket:
         return self._parts <= max(0, now // 1_000 - self._updated_ms) * self._limit
 
 
-METERED_PATHS: Final = frozenset((b"/api/v3/dns/resolve", b"/api/v3/dns/resolve/batch", b"/dns-query"))
+METERED_PATHS: Final = frozenset(
+    (b"/api/v3/dns/resolve", b"/api/v3/dns/resolve/batch", b"/dns-query")
+)
 """Gateway API paths that the API charges itself, by the number of DNS queries."""
 MAX_QUOTAS: Final = 200_000
 """Maximum in-memory daily quotas (300 bytes each) and buckets (400 bytes each) per tenant.
@@ -260,7 +262,9 @@ class MemoryBudgets:
             counter = self._find(budget, now, wall)
             if isinstance(counter, UnitBucket):
                 self._charge_bucket(budget, counter)
-            elif isinstance(counter, Quota) and (budget.units > 0 or counter.day == charged_at // DAY):
+            elif isinstance(counter, Quota) and (
+                budget.units > 0 or counter.day == charged_at // DAY
+            ):
                 counter.used = max(0, counter.used + budget.units)
 
     def _charge_bucket(self, budget: Budget, bucket: UnitBucket) -> None:

@@ -17,7 +17,7 @@ from smartgw.base.errors import ERROR_SPECS, Reason, pluralize
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, ChargeOutcome, MemoryBudgets, Unavailable, outcome
-from smartgw.proxy.limits.shared_counters import CHECK_FAILED, Check, SharedCounters, CheckCallback
+from smartgw.proxy.limits.shared_counters import CHECK_FAILED, Check, CheckCallback, SharedCounters
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.routing.snapshot import VirtualHost
@@ -55,7 +55,9 @@ class Meter:
         wait, results = self._begin(store, budgets, _resolve_future, future) or await future
         return Unavailable() if wait == CHECK_FAILED else outcome(budgets, wait, results)
 
-    def begin(self, budgets: Sequence[Budget], callback: CheckCallback, context: Any) -> RawChargeResult | None:
+    def begin(
+        self, budgets: Sequence[Budget], callback: CheckCallback, context: Any
+    ) -> RawChargeResult | None:
         """Charge an app's budgets without creating a task or result objects.
 
         Returns:
@@ -64,7 +66,11 @@ class Meter:
         return self._begin(self.app_store, budgets, callback, context)
 
     def _begin(
-        self, store: SharedCounters | None, budgets: Sequence[Budget], callback: CheckCallback, context: Any
+        self,
+        store: SharedCounters | None,
+        budgets: Sequence[Budget],
+        callback: CheckCallback,
+        context: Any,
     ) -> RawChargeResult | None:
         result: RawChargeResult | None = None
         if store is None:
@@ -88,7 +94,9 @@ class Meter:
         if self.app_store is None:
             self._memory.settle(adjustments, charged_at, *_now())
         else:
-            checks = [to_redis_check(budget, self.app_store.prefix, charged_at) for budget in adjustments]
+            checks = [
+                to_redis_check(budget, self.app_store.prefix, charged_at) for budget in adjustments
+            ]
             self.app_store.correct(checks, _tenant_of(budgets))
 
     def retract_refusal(self) -> None:
@@ -114,7 +122,9 @@ class Meter:
                 return outcome(budgets, wait, results)
         return self._memory.charge(budgets, *_now())
 
-    def _on_reply(self, pending: tuple[CheckCallback, Any], wait: int, results: Sequence[int]) -> None:
+    def _on_reply(
+        self, pending: tuple[CheckCallback, Any], wait: int, results: Sequence[int]
+    ) -> None:
         """Handle a Redis reply or failure."""
         callback, context = pending
         self._count(wait)
@@ -136,7 +146,9 @@ def _tenant_of(budgets: Sequence[Budget]) -> str:
     return budgets[0].tenant if budgets else ""
 
 
-def _resolve_future(future: "asyncio.Future[RawChargeResult]", wait: int, results: Sequence[int]) -> None:
+def _resolve_future(
+    future: "asyncio.Future[RawChargeResult]", wait: int, results: Sequence[int]
+) -> None:
     if not future.done():
         future.set_result((wait, results))
 
@@ -170,7 +182,7 @@ a hostname that has not loaded yet must not appear unknown (11.2).
 class WindowKind:
     """A type of window, with its name for headers and metrics, and a description."""
 
-    __slots__ = ("name", "description")
+    __slots__ = ("description", "name")
 
     def __init__(self, name: str, description: str) -> None:
         self.name = name
@@ -191,7 +203,9 @@ class CallerWindow:
 
     __slots__ = ("caller", "key", "kind", "limit", "tenant")
 
-    def __init__(self, kind: WindowKind, app_id: str, caller: str, limit: int, tenant: str = "") -> None:
+    def __init__(
+        self, kind: WindowKind, app_id: str, caller: str, limit: int, tenant: str = ""
+    ) -> None:
         self.kind = kind
         self.tenant = tenant
         self.caller = caller
@@ -259,7 +273,9 @@ class Limits:
         self._tables.evict_idle(_ns() // 1000)
         self._counters.rate_limit_callers = len(self._tables)
         self._counters.rate_limit_overflows = self._tables.overflows
-        self._timer = asyncio.get_running_loop().call_later(_CLEANUP_INTERVAL_SECONDS, self._clean_up)
+        self._timer = asyncio.get_running_loop().call_later(
+            _CLEANUP_INTERVAL_SECONDS, self._clean_up
+        )
 
     # ---- filter interface ----
 
@@ -285,7 +301,9 @@ class Limits:
         return value is the same as for `charge`.
         """
         gateway_window = self._window_for(exchange.vhost, exchange.client)
-        caller_window = CallerWindow(API_CHARGED_WINDOW, "", gateway_window.caller, gateway_window.limit)
+        caller_window = CallerWindow(
+            API_CHARGED_WINDOW, "", gateway_window.caller, gateway_window.limit
+        )
         now = _ns() // 1000
         if self.store is None:
             return self._charge_locally(exchange, caller_window, 0, now)
@@ -297,10 +315,14 @@ class Limits:
         """
         caller_window = self._window_for(exchange.vhost, exchange.client)
         now = _ns() // 1000
-        self._table_of(caller_window).find(caller_window.key, now).charge(now, 1, caller_window.limit, self._span)
+        self._table_of(caller_window).find(caller_window.key, now).charge(
+            now, 1, caller_window.limit, self._span
+        )
         exchange.limits = self._local_headers(caller_window, now)
         if self.store is not None:
-            self.store.submit((self._check(caller_window, 1),), _ignore_reply, None, exchange.tenant)
+            self.store.submit(
+                (self._check(caller_window, 1),), _ignore_reply, None, exchange.tenant
+            )
 
     def headers_for(self, exchange: Exchange) -> LimitHeaders:
         """Return rate limit headers for an uncharged request, from local counts (6.2)."""
@@ -336,7 +358,9 @@ class Limits:
             window.settle(now, self._span)
             window.refund(exchange.charged, 1, self._span)
         else:
-            self.store.submit((self._check(caller_window, -1, exchange.charged),), _ignore_reply, None)
+            self.store.submit(
+                (self._check(caller_window, -1, exchange.charged),), _ignore_reply, None
+            )
 
     def peek(self, vhost: VirtualHost | None, client: str) -> tuple[int, int, float]:
         """Return a caller's limit, usage and seconds until reset, without charging."""
@@ -346,7 +370,11 @@ class Limits:
             return caller_window.limit, 0, 0.0
         now = _ns() // 1000
         window.settle(now, self._span)
-        return caller_window.limit, window.used, window.reset(now, caller_window.limit, self._span) / SECOND
+        return (
+            caller_window.limit,
+            window.used,
+            window.reset(now, caller_window.limit, self._span) / SECOND,
+        )
 
     def detail(self, vhost: VirtualHost | None, client: str, wait: int) -> str:
         """Return the text of a 429 response. The next request is allowed in `wait` seconds."""
@@ -354,7 +382,8 @@ class Limits:
 
     def _describe_limit(self, caller_window: CallerWindow, wait: int) -> str:
         return (
-            f"the rate limit for {caller_window.kind.description} is {pluralize(caller_window.limit, 'request')} in "
+            f"the rate limit for {caller_window.kind.description} is "
+            f"{pluralize(caller_window.limit, 'request')} in "
             f"{self._seconds} s; retry in {wait} s"
         )
 
@@ -382,7 +411,9 @@ class Limits:
         if window is None:
             return self._build_headers(caller_window, 0, 0)
         window.settle(now, self._span)
-        return self._build_headers(caller_window, window.used, window.reset(now, caller_window.limit, self._span))
+        return self._build_headers(
+            caller_window, window.used, window.reset(now, caller_window.limit, self._span)
+        )
 
     def _reject(
         self, exchange: Exchange, caller_window: CallerWindow, used: int, wait: int, reset: int
@@ -421,14 +452,21 @@ class Limits:
     # ---- shared counting in Redis ----
 
     def _charge_in_redis(
-        self, store: SharedCounters, exchange: Exchange, caller_window: CallerWindow, units: int, now: int
+        self,
+        store: SharedCounters,
+        exchange: Exchange,
+        caller_window: CallerWindow,
+        units: int,
+        now: int,
     ) -> Reason | FilterAction | None:
         if units:
             full = self._known_full(store, caller_window, units, now)
             if full is not None:
                 return self._reject(exchange, caller_window, *full)
         check = self._check(caller_window, units)
-        if store.submit((check,), self._on_reply, (exchange, caller_window, units), exchange.tenant):
+        if store.submit(
+            (check,), self._on_reply, (exchange, caller_window, units), exchange.tenant
+        ):
             return FilterAction.WAIT
         self._counters.rate_limit_local_fallbacks += 1
         return self._charge_locally(exchange, caller_window, units, now)
@@ -465,13 +503,22 @@ class Limits:
         """Handle a Redis reply or failure."""
         try:
             self._apply_reply(
-                exchange=pending[0], caller_window=pending[1], units=pending[2], wait=wait, results=results
+                exchange=pending[0],
+                caller_window=pending[1],
+                units=pending[2],
+                wait=wait,
+                results=results,
             )
         except Exception as error:
             self._handler.crashed(pending[0], error)
 
     def _apply_reply(
-        self, exchange: Exchange, caller_window: CallerWindow, units: int, wait: int, results: Sequence[int]
+        self,
+        exchange: Exchange,
+        caller_window: CallerWindow,
+        units: int,
+        wait: int,
+        results: Sequence[int],
     ) -> None:
         store = self.store
         assert store is not None
@@ -508,7 +555,13 @@ class Limits:
         assert self.store is not None
         # Callers and kinds contain no spaces, so an app ID cannot collide with another key.
         name = " ".join(caller_window.key)
-        return f"{self.store.prefix}{name}", caller_window.limit, self._span.length, units, charged_at
+        return (
+            f"{self.store.prefix}{name}",
+            caller_window.limit,
+            self._span.length,
+            units,
+            charged_at,
+        )
 
     # ---- helpers ----
 
@@ -524,7 +577,11 @@ class Limits:
         return CallerWindow(APP, vhost.app_id, caller, limit, vhost.tenant)
 
     def _table_of(self, caller_window: CallerWindow) -> Table:
-        return self._tables.table(caller_window.tenant, self._span) if caller_window.tenant else self._table
+        return (
+            self._tables.table(caller_window.tenant, self._span)
+            if caller_window.tenant
+            else self._table
+        )
 
     def _caller(self, client: str) -> str:
         caller = self._callers.get(client)

@@ -65,7 +65,9 @@ async def connect(target: RedisTarget, tag: str) -> RedisConnection:
     if target.kind == "standalone":
         return await _connect_and_authenticate(target, target.addresses[0], target.database)
     if target.kind == "sentinel":
-        connection = await _connect_and_authenticate(target, await _find_primary(target), target.database)
+        connection = await _connect_and_authenticate(
+            target, await _find_primary(target), target.database
+        )
         role = await connection.call("ROLE")
         if not isinstance(role, list) or role[:1] != [b"master"]:
             # After a failover, Sentinel may report the old primary for a few seconds.
@@ -153,7 +155,9 @@ def _parse_address(reply: list[object], queried_address: RedisAddress) -> RedisA
     raise StoreError(StoreFault.BAD_REPLY, f"{queried_address}: replied with an invalid address")
 
 
-async def _connect_and_authenticate(target: RedisTarget, address: RedisAddress, database: int) -> RedisConnection:
+async def _connect_and_authenticate(
+    target: RedisTarget, address: RedisAddress, database: int
+) -> RedisConnection:
     connection = await _open(target, address)
     try:
         if target.password is not None:

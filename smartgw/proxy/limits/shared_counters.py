@@ -121,7 +121,9 @@ class SharedCounters:
 
     # ---- sending checks ----
 
-    def submit(self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str = "") -> bool:
+    def submit(
+        self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str = ""
+    ) -> bool:
         """Apply all of these charges or none. `callback` is called once with the result.
 
         If `tenant` is set (see `Exchange.tenant`), its queue share and key quota apply.
@@ -134,7 +136,9 @@ class SharedCounters:
             return False
         return True
 
-    def _enqueue(self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str) -> bool:
+    def _enqueue(
+        self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str
+    ) -> bool:
         if not can_acquire_share(_MAX_QUEUED, len(self._queue), self._queued.tenant_usage(tenant)):
             return False
         if tenant:
@@ -209,7 +213,9 @@ class SharedCounters:
         if self._queue and not self._flush_scheduled:
             self._flush_soon()
 
-    def _call(self, callback: CheckCallback, context: object, wait: int, results: Sequence[int]) -> None:
+    def _call(
+        self, callback: CheckCallback, context: object, wait: int, results: Sequence[int]
+    ) -> None:
         try:
             callback(context, wait, results)
         except Exception as error:

@@ -35,17 +35,17 @@ class Table:
     """
 
     __slots__ = (
-        "_previous",
+        "_current",
         "_expired",
         "_overflow_quota",
         "_overflowed_at",
+        "_previous",
         "_quota",
-        "_shared",
         "_rotated_at",
+        "_shared",
         "_slots",
-        "_current",
-        "span",
         "overflows",
+        "span",
         "tenant",
     )
 
@@ -121,7 +121,9 @@ class Table:
         self.overflows += 1
         self._overflowed_at = now
         if not self._slots:
-            self._slots = max(1, min(MAX_OVERFLOW_WINDOWS, self._overflow_quota.available(self.tenant)))
+            self._slots = max(
+                1, min(MAX_OVERFLOW_WINDOWS, self._overflow_quota.available(self.tenant))
+            )
             self._overflow_quota.add(self.tenant, self._slots)
         slot = hash(key) % self._slots
         window = self._shared.get(slot)
@@ -183,7 +185,9 @@ class TenantTables:
         return self._removed_overflows + sum([table.overflows for table in self._rotation])
 
     def table(self, tenant: str, span: Span) -> Table:
-        """Return a table. Only those of the empty tenant may be kept across calls of `evict_idle`."""
+        """Return a table. Only those of the empty tenant may be kept across calls
+        of `evict_idle`.
+        """
         table = self._tables.get((tenant, span.length))
         if table is None:
             table = Table(span, self.quota.capacity, tenant, self)

@@ -17,7 +17,13 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.secrets import split_secret_reference
 from smartgw.base.table_quota import TableQuota
-from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.proxy.plugins.plugin import (
+    Outcome,
+    Plugin,
+    PluginOperation,
+    PluginRefusal,
+    PluginSettings,
+)
 from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, decoy_hash, is_hash, verify_password
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
@@ -63,7 +69,9 @@ class BasicAuthPlugin(Plugin):
         for name in users:
             hashed = settings.resolve_secret(raw_value := users.text(name, _MAX_TEXT))
             # During validation, a secret reference is not resolved yet.
-            is_secret_reference = hashed is raw_value and split_secret_reference(raw_value)[1] is not None
+            is_secret_reference = (
+                hashed is raw_value and split_secret_reference(raw_value)[1] is not None
+            )
             if not is_secret_reference and not is_hash(hashed):
                 users.refuse(
                     name,
@@ -172,7 +180,9 @@ class PasswordChecks:
         self._stopped = False
         self._thread = ThreadPoolExecutor(1, "passwords", _lower_priority)
 
-    def check(self, exchange: Exchange, operation: CheckPassword, callback: ResultCallback) -> object:
+    def check(
+        self, exchange: Exchange, operation: CheckPassword, callback: ResultCallback
+    ) -> object:
         """Return whether a password is valid, or None if `callback` will get the result later."""
         assert exchange.vhost is not None
         tenant = exchange.tenant
@@ -186,7 +196,9 @@ class PasswordChecks:
         if check is None:
             if not self._has_room(tenant, exchange.vhost.app_id):
                 return BUSY
-            check = self._checks[tenant, key] = _Check(key, operation, tenant, exchange.vhost.app_id)
+            check = self._checks[tenant, key] = _Check(
+                key, operation, tenant, exchange.vhost.app_id
+            )
             self._queue.add(check)
         elif len(check.waiters) >= _MAX_WAITERS_PER_CHECK:
             return BUSY
@@ -198,7 +210,9 @@ class PasswordChecks:
         share = self._queue.share
         if tenant and not share.tenant_usage(tenant):
             return True  # The queue is small, so a few tenants together could fill it.
-        return share.member_usage(app_id) < _MAX_CHECKS_PER_APP and share.allows(_MAX_WAITING, tenant, app_id)
+        return share.member_usage(app_id) < _MAX_CHECKS_PER_APP and share.allows(
+            _MAX_WAITING, tenant, app_id
+        )
 
     def _hash_next(self) -> None:
         if self._hashing or self._stopped or not self._queue:
@@ -206,7 +220,9 @@ class PasswordChecks:
         self._hashing = True
         check = self._queue.peek()
         loop = asyncio.get_running_loop()
-        work = loop.run_in_executor(self._thread, verify_password, check.operation.password, check.operation.hashed)
+        work = loop.run_in_executor(
+            self._thread, verify_password, check.operation.password, check.operation.hashed
+        )
         work.add_done_callback(partial(self._on_hashed, check))
 
     def _on_hashed(self, check: _Check, work: asyncio.Future[bool]) -> None:

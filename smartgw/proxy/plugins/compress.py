@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import finalize
 
 from smartgw.base.fair_share import FairShare, can_acquire_share
-from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation
 from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import CHUNKED
@@ -255,7 +255,9 @@ def _with_app_etags(line: bytes, cached_coding: bytes | None) -> bytes:
     if not lower.startswith(_CONDITIONS):
         return line
     required_coding = cached_coding if lower.startswith(b"if-none-match:") else None
-    return _GATEWAY_ETAG.sub(lambda tag: tag[1] + b'"' if required_coding in (None, tag[2]) else tag[0], line)
+    return _GATEWAY_ETAG.sub(
+        lambda tag: tag[1] + b'"' if required_coding in (None, tag[2]) else tag[0], line
+    )
 
 
 def _revalidate(request_lines: list[bytes], response: PluginResponse) -> None:

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.routed import Routed
 
 if TYPE_CHECKING:

@@ -9,10 +9,21 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.errors import Reason
-from smartgw.base.header_names import LINE_NAMES, is_managed_request_header, is_managed_response_header, without_names
+from smartgw.base.header_names import (
+    LINE_NAMES,
+    is_managed_request_header,
+    is_managed_response_header,
+    without_names,
+)
 from smartgw.proxy.plugins.header_syntax import read_names
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
-from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.proxy.plugins.plugin import (
+    Outcome,
+    Plugin,
+    PluginOperation,
+    PluginRefusal,
+    PluginSettings,
+)
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.paths import may_have_dots
@@ -123,13 +134,16 @@ class ForwardAuthPlugin(Plugin):
         if isinstance(result, ServiceFailure):
             return PluginRefusal(Reason.AUTH_UNAVAILABLE, f"the login service {result.cause}")
         assert isinstance(result, PluginAnswer)
-        named_lines = [(normalize_header_name(line[: line.index(b":")]), line) for line in result.lines]
+        named_lines = [
+            (normalize_header_name(line[: line.index(b":")]), line) for line in result.lines
+        ]
         if not 200 <= result.status < 300:
             routed.login_failed = result.status >= 500
             lines = [
                 line
                 for name, line in named_lines
-                if name in _PROXY_CHALLENGES or (name != b"date" and not is_managed_response_header(name))
+                if name in _PROXY_CHALLENGES
+                or (name != b"date" and not is_managed_response_header(name))
             ]
             return PluginAnswer(result.status, tuple(lines), result.body)
         if self._copy_headers:

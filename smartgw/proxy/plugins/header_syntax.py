@@ -72,7 +72,8 @@ def read_name(settings: PluginSettings, pointer: str, name: str, is_reserved: Is
         settings.add_error(
             pointer,
             (
-                f"{format_value(name)} appears to be an unsupported pattern; write a full header name, "
+                f"{format_value(name)} appears to be an unsupported pattern; write a full header "
+                "name, "
                 'or in `remove` and `copy_headers` a prefix followed by *, such as "X-User-*"'
             ),
         )
@@ -237,7 +238,9 @@ def _read_piece(settings: PluginSettings, pointer: str, text: str) -> bytes | st
         message = f"{text} is both a placeholder and a path variable; rename the path variable"
         settings.add_error(pointer, message)
     elif settings.strict:
-        known = ", ".join(f"{{{placeholder}}}" for placeholder in sorted(PLACEHOLDERS | settings.variables))
+        known = ", ".join(
+            f"{{{placeholder}}}" for placeholder in sorted(PLACEHOLDERS | settings.variables)
+        )
         settings.add_error(
             pointer,
             f"{format_value(text)} is not a supported placeholder; use one of {known}, or put a "

@@ -3,10 +3,15 @@
 from collections.abc import Container
 from typing import TYPE_CHECKING, Final
 
-from smartgw.base.header_names import LINE_NAMES, is_managed_request_header, is_managed_response_header, without_names
+from smartgw.base.header_names import (
+    LINE_NAMES,
+    is_managed_request_header,
+    is_managed_response_header,
+    without_names,
+)
 from smartgw.base.secrets import split_secret_reference
 from smartgw.proxy.plugins.header_syntax import HeaderTemplate, IsReserved, read_name, read_names
-from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, PluginSettings
 from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw_hosts.http.syntax import LINE_BYTES, normalize_header_name
@@ -71,7 +76,9 @@ class _HeaderRules:
 
     def __init__(self, settings: PluginSettings, reader: FieldReader, is_request: bool) -> None:
         self._is_request = is_request
-        is_reserved: IsReserved = is_managed_request_header if is_request else is_managed_response_header
+        is_reserved: IsReserved = (
+            is_managed_request_header if is_request else is_managed_response_header
+        )
         removed = reader.texts("remove", _MAX_HEADERS)
         to_set = reader.form("set")
         self.public_cors: bool = not is_request and _allows_every_origin(to_set)
@@ -142,7 +149,11 @@ def _expanded(
 
 
 def _allows_every_origin(reader: FieldReader) -> bool:
-    names = [name for name in reader if normalize_header_name(name.encode(errors="replace")) == _ALLOW_ORIGIN]
+    names = [
+        name
+        for name in reader
+        if normalize_header_name(name.encode(errors="replace")) == _ALLOW_ORIGIN
+    ]
     return len(names) == 1 and reader.value(names[0]) == "*"
 
 
@@ -160,7 +171,9 @@ def _read_statuses(reader: FieldReader) -> frozenset[int]:
             first = int(entry[0]) * 100
             statuses.update(range(first, first + 100))
         else:
-            reader.add_error(pointer, f'{format_value(entry)} is not a status; write a code (200) or "2xx"')
+            reader.add_error(
+                pointer, f'{format_value(entry)} is not a status; write a code (200) or "2xx"'
+            )
     return frozenset(statuses)
 
 

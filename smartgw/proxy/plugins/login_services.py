@@ -54,7 +54,11 @@ class LoginServices:
         self._busy: Counter[_Service] = Counter()
 
     def submit(
-        self, exchange: Exchange, auth_request: AuthRequest, callback: ResultCallback, bounds: HeadLimits = _DEFAULT_BOUNDS
+        self,
+        exchange: Exchange,
+        auth_request: AuthRequest,
+        callback: ResultCallback,
+        bounds: HeadLimits = _DEFAULT_BOUNDS,
     ) -> object:
         """Start an auth request, whose result is passed to `callback`.
 
@@ -85,7 +89,12 @@ class LoginServices:
         task.add_done_callback(self._tasks.discard)
 
     async def _run(
-        self, exchange: Exchange, auth_request: AuthRequest, callback: ResultCallback, app: str, bounds: HeadLimits
+        self,
+        exchange: Exchange,
+        auth_request: AuthRequest,
+        callback: ResultCallback,
+        app: str,
+        bounds: HeadLimits,
     ) -> None:
         log_detail = ""
         service = _service_key(auth_request)
@@ -115,12 +124,18 @@ class LoginServices:
             oldest = next(key for key in self._sessions if key not in self._busy)
             self._start(self._sessions.pop(oldest).close())
 
-    async def _get(self, auth_request: AuthRequest, bounds: HeadLimits) -> PluginAnswer | ServiceFailure:
+    async def _get(
+        self, auth_request: AuthRequest, bounds: HeadLimits
+    ) -> PluginAnswer | ServiceFailure:
         url = auth_request.url
         if ":" in url.host or url.host.replace(".", "").isdigit():
             # aiohttp skips the resolver for anything resembling an IP address, such as 127.1.
             self._allowed(auth_request, (url.host,))
-        request_lines = auth_request.lines if auth_request.networks is None else (*auth_request.lines, self._dialer.tenant_via)
+        request_lines = (
+            auth_request.lines
+            if auth_request.networks is None
+            else (*auth_request.lines, self._dialer.tenant_via)
+        )
         headers = []
         for line in request_lines:
             name, _, value = line.partition(b":")
@@ -219,7 +234,9 @@ def _diagnose(error: Exception, bounds: HeadLimits) -> tuple[str, str]:
     return "could not be asked", type(error).__name__
 
 
-def _report(app: str, auth_request: AuthRequest, failure: ServiceFailure, log_detail: str = "") -> None:
+def _report(
+    app: str, auth_request: AuthRequest, failure: ServiceFailure, log_detail: str = ""
+) -> None:
     """Log a failure. The URL's path and query are left out, because they may contain a secret."""
     origin = replace(auth_request.url, path="")
     text = f"forward_auth of app {app}: the login service {origin} {failure.cause}"
@@ -228,7 +245,14 @@ def _report(app: str, auth_request: AuthRequest, failure: ServiceFailure, log_de
 
 def _service_key(auth_request: AuthRequest) -> _Service:
     url = auth_request.url
-    return url.https, url.host, url.port, auth_request.networks, auth_request.tenant, _needs_own_connection(auth_request)
+    return (
+        url.https,
+        url.host,
+        url.port,
+        auth_request.networks,
+        auth_request.tenant,
+        _needs_own_connection(auth_request),
+    )
 
 
 def _needs_own_connection(auth_request: AuthRequest) -> bool:

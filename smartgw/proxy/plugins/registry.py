@@ -5,19 +5,19 @@ from collections.abc import Mapping
 from typing import Final
 
 from smartgw.base.secrets import Reveal, find_secret_references
-from smartgw.proxy.plugins.addresses import IpFilterPlugin
 from smartgw.proxy.plugins.basic_auth import BasicAuthPlugin
 from smartgw.proxy.plugins.body import BodyLimitPlugin, TimeoutPlugin
 from smartgw.proxy.plugins.compress import CompressPlugin
 from smartgw.proxy.plugins.consumers import RequireCallerPlugin
 from smartgw.proxy.plugins.forward_auth import ForwardAuthPlugin
 from smartgw.proxy.plugins.headers import HeadersPlugin
-from smartgw.proxy.plugins.limit import RateLimitPlugin
+from smartgw.proxy.plugins.ip_filter import IpFilterPlugin
 from smartgw.proxy.plugins.plugin import Plugin, PluginSettings
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
+from smartgw.proxy.plugins.rate_limit import RateLimitPlugin
 from smartgw.proxy.plugins.respond import ErrorPlugin, RespondPlugin
 from smartgw.proxy.plugins.rewrite import RedirectPlugin, RewritePlugin
-from smartgw.routing.rules.document import RulesViolation, RulesRefused
+from smartgw.routing.rules.document import RulesRefused, RulesViolation
 from smartgw.routing.rules.form import format_value
 
 PLUGINS: Final[Mapping[str, type[Plugin]]] = {
@@ -57,7 +57,9 @@ def read_plugin(
         raise RulesRefused(RulesViolation(pointer, message))
     name, settings = next(iter(value.items()))
     if name not in PLUGINS:
-        message = f"unknown plugin {format_value(name)}; the available plugins are {', '.join(PLUGINS)}"
+        message = (
+            f"unknown plugin {format_value(name)}; the available plugins are {', '.join(PLUGINS)}"
+        )
         raise RulesRefused(RulesViolation(pointer, message))
     entry = json.dumps(value, sort_keys=True, separators=(",", ":"))
     reader = PluginSettings(

@@ -3,7 +3,7 @@
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, PluginSettings
 from smartgw.proxy.plugins.rewrite import reject_placeholders
 from smartgw.routing.rules.networks import Networks
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed

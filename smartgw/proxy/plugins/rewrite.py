@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, quote_from_bytes
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.form import RESERVED_VARIABLES
-from smartgw.routing.rules.paths import path_after, has_dots, may_have_dots, segments_of
+from smartgw.routing.rules.paths import has_dots, may_have_dots, path_after, segments_of
 from smartgw.routing.rules.routed import PluginAnswer, Routed
 
 if TYPE_CHECKING:
@@ -62,7 +62,9 @@ class Template:
         """If `url` is true, the template may be an absolute URL instead of a path."""
         text = settings.text("to", _MAX_BYTES)
         match_result = _URL.fullmatch(text) if url else None
-        origin, path = (match_result[1], match_result[2] or "") if match_result is not None else ("", text)
+        origin, path = (
+            (match_result[1], match_result[2] or "") if match_result is not None else ("", text)
+        )
         if text and match_result is None and not _PATH.fullmatch(path):
             expected = 'a path, such as "/new{rest}"' + (", or an http or https URL" if url else "")
             settings.refuse("to", f"must be {expected}")

@@ -9,9 +9,9 @@ from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.basic_auth import CheckPassword, PasswordChecks
 from smartgw.proxy.plugins.caching import keep_uncacheable
 from smartgw.proxy.plugins.forward_auth import AuthRequest
-from smartgw.proxy.plugins.limit import Charge, PluginLimits
-from smartgw.proxy.plugins.plugin import PluginOperation, Plugin, PluginRefusal
+from smartgw.proxy.plugins.plugin import Plugin, PluginOperation, PluginRefusal
 from smartgw.proxy.plugins.python.plugin import CallPython
+from smartgw.proxy.plugins.rate_limit import Charge, PluginLimits
 from smartgw.routing import cors
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw.transport import headers
@@ -123,7 +123,9 @@ class PluginRunner:
                 return FilterAction.REPLY
         return None
 
-    def _perform(self, exchange: Exchange, operation: PluginOperation, callback: ResultCallback) -> object:
+    def _perform(
+        self, exchange: Exchange, operation: PluginOperation, callback: ResultCallback
+    ) -> object:
         """Return an operation's result, or None if `callback` will get it later."""
         if isinstance(operation, Charge):
             return self._limits.charge(exchange, operation, callback)
@@ -246,9 +248,15 @@ class PluginRunner:
             plugin, result = plugins[response.remaining - 1], response.io_result
             lines = response.lines
             if result is None:
-                operation = plugin.response(exchange, routed, response) if plugin.handles_responses else None
+                operation = (
+                    plugin.response(exchange, routed, response)
+                    if plugin.handles_responses
+                    else None
+                )
                 if operation is not None:
-                    response.io_result = self._perform(exchange, operation, partial(self._on_response_result, response))
+                    response.io_result = self._perform(
+                        exchange, operation, partial(self._on_response_result, response)
+                    )
                     if response.io_result is None:
                         return FilterAction.WAIT
                     continue
@@ -268,7 +276,9 @@ class PluginRunner:
             keep_uncacheable(routed, response)
         return None
 
-    def _on_response_result(self, response: PluginResponse, exchange: Exchange, result: object) -> None:
+    def _on_response_result(
+        self, response: PluginResponse, exchange: Exchange, result: object
+    ) -> None:
         """Resume the plugin that is waiting to process a response."""
         routed = exchange.routed
         if not exchange.ended and routed is not None and routed.held is response:

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Final, Protocol
 
+from smartgw.base.encryption import Encryptor
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.base.vault import Encryptor
 from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.table import RouteTable
@@ -95,7 +95,12 @@ class ChangeQueue:
     """
 
     def __init__(
-        self, target: ChangeTarget, table: RoutingTable, encryptor: Encryptor | None, *, loaded: bool
+        self,
+        target: ChangeTarget,
+        table: RoutingTable,
+        encryptor: Encryptor | None,
+        *,
+        loaded: bool,
     ) -> None:
         self.loaded = loaded
         self._target = target
@@ -156,7 +161,11 @@ class ChangeQueue:
         if self.idle:
             self._busy_seconds = 0.0
         for number, ids in enumerate(linked):
-            for batch in {self._staged_by_id[changed_id] for changed_id in ids if changed_id in self._staged_by_id}:
+            for batch in {
+                self._staged_by_id[changed_id]
+                for changed_id in ids
+                if changed_id in self._staged_by_id
+            }:
                 batch.keys.add(f"\0link {sequence} {number}")
         queued = [self._enqueue(batch) for batch in self._staged.values()]
         self._staged = {}
@@ -166,7 +175,9 @@ class ChangeQueue:
                 self._start_if_free(batch)
         if self._suspensions and self._suspension_timer is None:
             loop = asyncio.get_running_loop()
-            self._suspension_timer = loop.call_later(_SUSPENSION_DELAY_SECONDS, self._force_suspensions)
+            self._suspension_timer = loop.call_later(
+                _SUSPENSION_DELAY_SECONDS, self._force_suspensions
+            )
 
     def stop(self) -> None:
         """Abandon all changes that are not published."""

@@ -21,7 +21,13 @@ from smartgw.base.telemetry.traffic_counts import HostCounts, TrafficCounts
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import Call, Event, R, T
-from smartgw.routing.access_policy import AccessPolicy, IssuerRule, LlmPolicy, TokenWeights, UnitBudgets
+from smartgw.routing.access_policy import (
+    AccessPolicy,
+    IssuerRule,
+    LlmPolicy,
+    TokenWeights,
+    UnitBudgets,
+)
 from smartgw.routing.policy import AppPolicy, Sticky
 from smartgw_hosts.protocol import messages as host_messages
 

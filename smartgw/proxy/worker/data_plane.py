@@ -19,7 +19,7 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.problem import Finding
 from smartgw.proxy.access_log import AccessLog
-from smartgw.proxy.explain import Explanation, ExplainRequest
+from smartgw.proxy.explain import ExplainRequest, Explanation
 from smartgw.proxy.limits.redis_discovery import redis_target
 from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.proxy import Proxy
@@ -40,7 +40,7 @@ from smartgw.transport.upstream.peer_addresses import GatewayResolver
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import HostPool, Pools, probe_after
 from smartgw_hosts.http.heads import Bounds
-from smartgw_hosts.tunnel.opening import REPLICA_ID_BYTES
+from smartgw_hosts.tunnel.handshake import REPLICA_ID_BYTES
 
 if TYPE_CHECKING:
     from smartgw.proxy.tracer import Tracer

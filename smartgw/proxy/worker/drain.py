@@ -61,7 +61,7 @@ class Drain:
         final: whether the process exits after the drain, which then cannot be canceled.
     """
 
-    __slots__ = ("_deadline", "_stopped_at", "_config", "final", "phase")
+    __slots__ = ("_config", "_deadline", "_stopped_at", "final", "phase")
 
     def __init__(self, config: ProcessesConfig) -> None:
         self._config = config

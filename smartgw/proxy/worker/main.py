@@ -30,7 +30,7 @@ from smartgw.proxy.worker.channel import (
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import POLL_SECONDS
-from smartgw.proxy.worker.topics import APPS, APPLIED_BARRIER
+from smartgw.proxy.worker.topics import APPLIED_BARRIER, APPS
 
 REPORT_INTERVAL_SECONDS = 1.0
 PAUSE_SECONDS = 0.001
@@ -125,7 +125,9 @@ class Worker:
                     await self._accept_task
                 await plane.listeners.run_drain_step(message)
             case Signal.ACCEPT | Signal.STAND_BY:
-                if self._deferred_task is not None:  # the deferred topics are part of the first state
+                if (
+                    self._deferred_task is not None
+                ):  # the deferred topics are part of the first state
                     await self._deferred_task
                 if message is Signal.ACCEPT:
                     self._accept_task = asyncio.create_task(self._accept(plane), name="accept")

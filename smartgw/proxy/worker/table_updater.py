@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from smartgw.base.encryption import load_encryptor
 from smartgw.base.os import memory
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import load_encryptor
 from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
@@ -74,7 +74,11 @@ class UrlUpstreams:
                 self._checks.unwatch(watcher)
             return
         upstreams = app.policy.rules.upstreams.values()
-        checked = [upstream for upstream in upstreams if isinstance(upstream, UrlUpstream) and upstream.check]
+        checked = [
+            upstream
+            for upstream in upstreams
+            if isinstance(upstream, UrlUpstream) and upstream.check
+        ]
         if self._checks is None and checked:
             from smartgw.transport.upstream.url_checks import UrlChecks
 
@@ -229,7 +233,9 @@ class TableUpdater:
             self.changes.submit(generation.linked)
         if self._staging is not None or self._pending is not None:
             loop = asyncio.get_running_loop()
-            self._register_timer = loop.call_later(0 if initial_load else SLICE_SECONDS, self._stage_slice)
+            self._register_timer = loop.call_later(
+                0 if initial_load else SLICE_SECONDS, self._stage_slice
+            )
 
     def force_suspended(self, app_ids: Collection[str], *, forced: bool) -> None:
         """Suspend apps regardless of their registration, or stop doing so."""

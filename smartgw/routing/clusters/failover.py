@@ -139,12 +139,12 @@ class Breaker:
 
     __slots__ = (
         "_deadline",
-        "_generation",
         "_failures",
+        "_generation",
         "_last_resort",
         "_last_resort_by_app",
-        "_probing",
         "_open_seconds",
+        "_probing",
     )
 
     def __init__(self) -> None:
@@ -170,7 +170,10 @@ class Breaker:
         """Return whether a request that has no other option may go to this peer."""
         if self._deadline is None:
             return True
-        return self._last_resort < _MAX_LAST_RESORT and self._last_resort_by_app.get(app_id, 0) < _MAX_LAST_RESORT_PER_APP
+        return (
+            self._last_resort < _MAX_LAST_RESORT
+            and self._last_resort_by_app.get(app_id, 0) < _MAX_LAST_RESORT_PER_APP
+        )
 
     def begin(self, now: float, app_id: str) -> int:
         """Record the start of a request. Pass the result to `end`."""
@@ -180,7 +183,9 @@ class Breaker:
             self._probing = self._probing or now >= self._deadline
         return self._generation
 
-    def end(self, generation: int, now: float, app_id: str, outcome: Outcome | None, responded: bool) -> bool:
+    def end(
+        self, generation: int, now: float, app_id: str, outcome: Outcome | None, responded: bool
+    ) -> bool:
         """Record the end of a request. Return whether this opened the breaker.
 
         `outcome` is None if the client disconnected. `responded` is true if the peer's gateway sent
@@ -233,7 +238,7 @@ class RetryBudget:
     Moving a request to another host before anything was sent does not count as a retry.
     """
 
-    __slots__ = ("_window_end", "_past", "_retries", "_second", "_traffic")
+    __slots__ = ("_past", "_retries", "_second", "_traffic", "_window_end")
 
     def __init__(self) -> None:
         self._past: deque[tuple[int, int, int]] = deque()
@@ -373,18 +378,18 @@ class RetryPlan:
         "_app",
         "_circuit_open",
         "_deadline",
-        "_generation",
         "_failover",
         "_followed",
+        "_generation",
         "_local",
         "_queue",
         "_skipped",
         "_table",
         "_view",
         "attempt",
-        "intended",
         "attempt_count",
         "in_flight",
+        "intended",
     )
 
     def __init__(

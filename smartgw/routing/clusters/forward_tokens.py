@@ -61,7 +61,13 @@ _MAX_NAME = 1_024
 _MIN_TOKEN_BYTES: Final[int] = _IDENTITY_OFFSET + 1 + 4 + 1 + 1 + 2 + 1 + TAG_BYTES
 _MAX_CALLER_BYTES = 1 + 3 * (2 + _MAX_NAME)
 _MAX_IDENTITY_BYTES = 1 + 16 + 1 + 64 + 2 + MAX_APP_ID_BYTES
-_MAX_TOKEN_BYTES: Final[int] = _IDENTITY_OFFSET + _MAX_IDENTITY_BYTES + _MAX_CALLER_BYTES + _MAX_PATTERNS * (1 + 64) + TAG_BYTES
+_MAX_TOKEN_BYTES: Final[int] = (
+    _IDENTITY_OFFSET
+    + _MAX_IDENTITY_BYTES
+    + _MAX_CALLER_BYTES
+    + _MAX_PATTERNS * (1 + 64)
+    + TAG_BYTES
+)
 _FINAL_CHARS_ONE_BYTE: Final = b"AQgw"
 _FINAL_CHARS_TWO_BYTES: Final = b"AEIMQUYcgkosw048"
 """The last character of base64 before its padding, for one byte and for two (RFC 4648 3.5)."""
@@ -163,7 +169,9 @@ class PairKey:
         self.receiver = receiver
         # Pre-keyed hash states, which halve the cost of a tag.
         self._token_hash = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_TOKEN_CONTEXT)
-        self._handshake_hash = hashlib.blake2b(key=secret, digest_size=TAG_BYTES, person=_HANDSHAKE_CONTEXT)
+        self._handshake_hash = hashlib.blake2b(
+            key=secret, digest_size=TAG_BYTES, person=_HANDSHAKE_CONTEXT
+        )
 
     def token_tag(self, covered: bytes) -> bytes:
         """Return the authentication tag of a forward token."""
@@ -191,7 +199,9 @@ def pair_key(
     """
     keys = (identity.public_key, peer) if sending else (peer, identity.public_key)
     fields = _joined(sender.encode(), keys[0].value, receiver.encode(), keys[1].value)
-    secret = hashlib.blake2b(_CONTEXT + fields, key=identity.shared_secret(peer), digest_size=32).digest()
+    secret = hashlib.blake2b(
+        _CONTEXT + fields, key=identity.shared_secret(peer), digest_size=32
+    ).digest()
     return PairKey(key_id(sender, keys[0], receiver, keys[1]), sender, receiver, secret)
 
 
@@ -301,8 +311,14 @@ class TokenSigner:
         if consumer is not None or inside:
             version = _VERSION_WITH_CALLER
         key = self._key
-        metadata, identity_fields = _encoded(version, key.key_id, kind, scheme, epoch, client, key.receiver, app_id)
-        fields = b"%b%b%b" % (metadata, _pack_numbers(time_ms, remaining_ms, counter), identity_fields)
+        metadata, identity_fields = _encoded(
+            version, key.key_id, kind, scheme, epoch, client, key.receiver, app_id
+        )
+        fields = b"%b%b%b" % (
+            metadata,
+            _pack_numbers(time_ms, remaining_ms, counter),
+            identity_fields,
+        )
         if version == _VERSION_WITH_CALLER:
             fields += _encode_caller(consumer, inside)
         if hosts is not None:
@@ -377,11 +393,17 @@ def _decoded(value: bytes) -> bytes | None:
         raw = _from_base64(value, strict_mode=True)
     except binascii.Error:
         return None
-    if not _MIN_TOKEN_BYTES <= len(raw) <= _MAX_TOKEN_BYTES or raw[0] not in (_VERSION_BASIC, _VERSION_WITH_HOSTS, _VERSION_WITH_CALLER):
+    if not _MIN_TOKEN_BYTES <= len(raw) <= _MAX_TOKEN_BYTES or raw[0] not in (
+        _VERSION_BASIC,
+        _VERSION_WITH_HOSTS,
+        _VERSION_WITH_CALLER,
+    ):
         return None
     # Reject padded input whose last character has unused bits set.
     remainder = len(raw) % 3
-    if remainder and value[remainder - 4] not in (_FINAL_CHARS_ONE_BYTE if remainder == 1 else _FINAL_CHARS_TWO_BYTES):
+    if remainder and value[remainder - 4] not in (
+        _FINAL_CHARS_ONE_BYTE if remainder == 1 else _FINAL_CHARS_TWO_BYTES
+    ):
         return None
     return raw if len(value) == (len(raw) + 2) // 3 * 4 else None
 

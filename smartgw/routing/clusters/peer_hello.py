@@ -85,7 +85,9 @@ def accept(
         return TokenFault.UNKNOWN_KEY
     if not key.verify_handshake(nonce, b"", tag):
         return TokenFault.BAD_MAC
-    parameters = _PARAMETERS.pack(link_nonce, now_ms, max(1, min(int(idle_timeout), _MAX_IDLE_SECONDS)))
+    parameters = _PARAMETERS.pack(
+        link_nonce, now_ms, max(1, min(int(idle_timeout), _MAX_IDLE_SECONDS))
+    )
     proof = key.handshake_tag(nonce, parameters)
     return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + parameters + proof)
 

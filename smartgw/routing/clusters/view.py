@@ -176,5 +176,7 @@ class Directory:
         if clusters is None:
             keys = before.keys
         else:
-            keys = {c.id: c.keys for c in clusters.clusters if c.can_own_apps and c.id != self._own_id}
+            keys = {
+                c.id: c.keys for c in clusters.clusters if c.can_own_apps and c.id != self._own_id
+            }
         self.view = ClusterView(mode, self._own_id, clusters, keys)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from smartgw.routing.rules.document import Glob, AppUpstream, UrlUpstream, Route, Upstream
+from smartgw.routing.rules.document import AppUpstream, Glob, Route, Upstream, UrlUpstream
 from smartgw.routing.rules.form import pattern_text
 from smartgw.routing.rules.index import Row
 

@@ -40,7 +40,9 @@ def tenant_refusal(
     if https:
         reason = check_external_ip(ip, port, networks=(), own=gateways, allowed=external_networks)
     # Hosts can have public addresses too. A /0 entry is ignored, because it matches everything.
-    if reason is None and any(ip_address(ip) in network for network in host_networks if network.prefixlen):
+    if reason is None and any(
+        ip_address(ip) in network for network in host_networks if network.prefixlen
+    ):
         reason = f"{ip} is inside host_networks"
     if reason is None:
         return None

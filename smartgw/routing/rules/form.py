@@ -198,7 +198,10 @@ def _pattern_error(text: str) -> str:
         return f"has a wildcard (*); use a prefix, {{name}} for part of a segment, or {escape_hint}"
     if character in "([^$|":
         expected = "use {name} to match any characters in a segment, as in /v{n}/x"
-        return f"has {character}, but regular expressions are not supported; {expected}, or {escape_hint}"
+        return (
+            f"has {character}, but regular expressions are not supported; {expected}, or "
+            f"{escape_hint}"
+        )
     return f"has {character!r}; use {escape_hint}"
 
 

@@ -55,12 +55,20 @@ class Check:
 def checks_of(match: RouteMatch) -> list[Check]:
     """Return all criteria of a match."""
     sources = {_HEADER: match.headers, _COOKIE: match.cookies, _QUERY: match.query}
-    return [Check(source, criterion.name, criterion.value) for source, criteria in sources.items() for criterion in criteria]
+    return [
+        Check(source, criterion.name, criterion.value)
+        for source, criteria in sources.items()
+        for criterion in criteria
+    ]
 
 
 def choose_trigrams(checks: Iterable[Check]) -> None:
     """Assign each glob the trigram that is rarest among all of these checks."""
-    glob_trigrams = {candidate: _trigrams(candidate.glob) for candidate in checks if candidate.glob and len(candidate.glob) > 1}
+    glob_trigrams = {
+        candidate: _trigrams(candidate.glob)
+        for candidate in checks
+        if candidate.glob and len(candidate.glob) > 1
+    }
     counts = Counter([piece for pieces in glob_trigrams.values() for piece in pieces])
     for check, pieces in glob_trigrams.items():
         check.piece = min(pieces, key=counts.__getitem__, default=0)
@@ -156,7 +164,10 @@ class RequestValues:
             value_set.pieces = _trigrams(value_set.values)
         if value_set.pieces is not None and check.piece and check.piece not in value_set.pieces:
             return False
-        work_units = _GLOB_PART_COST * len(glob) * len(value_set.values) + check.passes * value_set.size // _BYTES_PER_WORK_UNIT
+        work_units = (
+            _GLOB_PART_COST * len(glob) * len(value_set.values)
+            + check.passes * value_set.size // _BYTES_PER_WORK_UNIT
+        )
         self.spend(work_units)
         value_set.spent += work_units
         return any(glob_matches(glob, value) for value in value_set.values)
@@ -233,7 +244,17 @@ class Row:
         clients: the match's client networks, None for any.
     """
 
-    __slots__ = ("checks", "clients", "guards", "host", "match", "methods", "position", "route", "sni")
+    __slots__ = (
+        "checks",
+        "clients",
+        "guards",
+        "host",
+        "match",
+        "methods",
+        "position",
+        "route",
+        "sni",
+    )
 
     def __init__(
         self,
@@ -277,7 +298,7 @@ class _Branch:
         exact, prefixes: the matches whose path ends here, by hostname.
     """
 
-    __slots__ = ("bare", "literals", "prefixes", "variables", "exact")
+    __slots__ = ("bare", "exact", "literals", "prefixes", "variables")
 
     def __init__(self) -> None:
         self.literals: dict[bytes, _Branch] = {}

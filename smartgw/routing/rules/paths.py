@@ -137,7 +137,13 @@ def interpretations(raw: bytes, *, slashed: bool) -> tuple[list[Segments] | None
     while pending:
         path = pending.pop()
         joined = b" ".join(path)
-        work += 50 + 10 * len(path) + len(joined) // 4 + parsing_cost(joined) + 2 * joined.count(_BACKSLASH)
+        work += (
+            50
+            + 10 * len(path)
+            + len(joined) // 4
+            + parsing_cost(joined)
+            + 2 * joined.count(_BACKSLASH)
+        )
         if work > MAX_WORK:
             return None, work
         for following in _next_variants(path, joined, slashed):

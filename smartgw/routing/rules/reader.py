@@ -10,21 +10,21 @@ from typing import Final, TypeVar
 from smartgw.base.client_ip import parse_client_ip
 from smartgw.routing.rules.document import (
     HOSTS,
-    Criterion,
     AppUpstream,
-    UrlUpstream,
+    Criterion,
+    HostSubset,
     ReadPlugin,
     Route,
     RouteMatch,
     Rules,
-    RulesViolation,
     RulesRefused,
-    HostSubset,
+    RulesViolation,
     Upstream,
     UpstreamUrl,
+    UrlUpstream,
     parse_glob,
 )
-from smartgw.routing.rules.form import FieldReader, is_text, read_pattern, format_value
+from smartgw.routing.rules.form import FieldReader, format_value, is_text, read_pattern
 from smartgw.routing.rules.networks import MAX_NETWORKS
 from smartgw.routing.rules.paths import PathPattern, has_dots, segments_of
 from smartgw.routing.rules.plugin_entry import PluginEntry
@@ -250,7 +250,9 @@ class _RouteReader:
         else:
             form.refuse("", "has no name; add a name, such as api")
         entries = form.entries("match", MAX_MATCHES)
-        matches = [self._match(FieldReader(entry, pointer, form.errors)) for pointer, entry in entries]
+        matches = [
+            self._match(FieldReader(entry, pointer, form.errors)) for pointer, entry in entries
+        ]
         variables = [frozenset(match.path.names) for match in matches] or [frozenset()]
         preserve = form.flag("preserve_host")
         for field_name in _MATCH_FIELDS:
@@ -360,7 +362,10 @@ def _criteria(form: FieldReader, field_name: str, strict: bool) -> tuple[Criteri
         else:
             criteria.refuse(
                 name,
-                f"{format_value(value)} is not a string; use a string, or null to require its absence",
+                (
+                    f"{format_value(value)} is not a string; use a string, or null to require its "
+                    "absence"
+                ),
             )
     return tuple(found)
 
@@ -393,7 +398,9 @@ def _clients(form: FieldReader) -> tuple[str, ...]:
         try:
             network = ip_network(text)
         except ValueError as error:
-            form.add_error(pointer, f"must be an address or a network, such as 192.0.2.0/24: {error}")
+            form.add_error(
+                pointer, f"must be an address or a network, such as 192.0.2.0/24: {error}"
+            )
             continue
         first = parse_client_ip(str(network.network_address))
         if first is not None and first.version != network.version and network.prefixlen >= 96:
@@ -408,7 +415,9 @@ def _methods(form: FieldReader) -> frozenset[bytes]:
         if name in ("CONNECT", "TRACE"):
             form.add_error(pointer, f"{name} never reaches an app; leave it out")
         elif not _METHOD.match(name):
-            form.add_error(pointer, f"{format_value(name)} is not an uppercase method name, such as GET")
+            form.add_error(
+                pointer, f"{format_value(name)} is not an uppercase method name, such as GET"
+            )
         found.add(name.encode())
     return frozenset(found | {b"HEAD"}) if b"GET" in found else frozenset(found)
 

@@ -9,13 +9,20 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.routing.rules.document import HOSTS, MAX_EXCLUDED_UPSTREAMS, Route, RouteMatch, Rules, HostSubset
+from smartgw.routing.rules.document import (
+    HOSTS,
+    MAX_EXCLUDED_UPSTREAMS,
+    HostSubset,
+    Route,
+    RouteMatch,
+    Rules,
+)
 from smartgw.routing.rules.index import (
+    MatchBudgetExceededError,
     ReferencedNames,
     RequestValues,
     RouteIndex,
     Row,
-    MatchBudgetExceededError,
     choose_trigrams,
     hostname_keys,
     ranked_rows,
@@ -25,10 +32,10 @@ from smartgw.routing.rules.paths import (
     Segments,
     folded,
     has_dots,
-    is_plain,
     interpretations,
-    segments_of,
+    is_plain,
     parsing_cost,
+    segments_of,
 )
 
 _ANY_HOST: Final = [b""]
@@ -224,7 +231,11 @@ class RouteTable:
             if lookup.allow:
                 return RouteMiss(Reason.ROUTE_METHOD_NOT_ALLOWED, tuple(sorted(lookup.allow)))
             return RouteMiss(Reason.NO_ROUTE)
-        if self._guarded and variants is not None and self._bypasses_guard(row, variants, lookup, candidates):
+        if (
+            self._guarded
+            and variants is not None
+            and self._bypasses_guard(row, variants, lookup, candidates)
+        ):
             return RouteMiss(Reason.AMBIGUOUS_PATH)
         if self._guards_differ and not method.isupper():
             # Many frameworks convert the method to uppercase before routing.
@@ -250,9 +261,14 @@ class RouteTable:
         seen = {tuple(map(id, tried))}
         # Beyond the longest pattern, all that matters is that the path continues.
         depth = self._depth
-        starts = {(*variant[:depth], b"") if len(variant) > depth else variant: None for variant in variants}
+        starts = {
+            (*variant[:depth], b"") if len(variant) > depth else variant: None
+            for variant in variants
+        }
         for variant in starts:
-            lookup.values.spend(_STEP_COST * (10 + 2 * len(variant)) + sum(map(len, variant)) // _STEP_COST)
+            lookup.values.spend(
+                _STEP_COST * (10 + 2 * len(variant)) + sum(map(len, variant)) // _STEP_COST
+            )
             for index, path in {(self.index, variant): None, (self._folded, folded(variant)): None}:
                 candidates = lookup.candidates(index, path)
                 candidate_ids = tuple(map(id, candidates))

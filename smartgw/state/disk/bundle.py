@@ -89,7 +89,8 @@ class SignedFormat:
         if key is None:
             expected_ids = " or ".join(key.key_id for key in keys)
             raise SnapshotRefused(
-                FileRejectReason.FOREIGN_KEY, f"signed by key {key_id}, but this cluster's key is {expected_ids}"
+                FileRejectReason.FOREIGN_KEY,
+                f"signed by key {key_id}, but this cluster's key is {expected_ids}",
             )
         signed = b"\n".join((data[: head.start(4) - 1], body))
         if not key.verify(self.context, signed, decode64(head[4].decode())):
@@ -120,7 +121,9 @@ class SignedFormat:
     def _parts(self, data: bytes) -> tuple[re.Match[bytes], bytes]:
         head = self._head.match(data)
         if len(data) > self.max_bytes or (head is not None and int(head[3]) > self.max_bytes):
-            raise SnapshotRefused(FileRejectReason.OVERSIZE, f"larger than the limit of {self.max_bytes} bytes")
+            raise SnapshotRefused(
+                FileRejectReason.OVERSIZE, f"larger than the limit of {self.max_bytes} bytes"
+            )
         if head is None:
             has_magic = (self.magic + b" ").startswith(data[: len(self.magic) + 1])
             if len(data) < _MAX_HEADER_BYTES and b"\n" not in data and has_magic:
@@ -132,7 +135,9 @@ class SignedFormat:
                 FileRejectReason.TRUNCATED, f"the body has only {len(body)} bytes of {length}"
             )
         if len(body) > length:
-            raise SnapshotRefused(FileRejectReason.MALFORMED, "unexpected data after the end of the body")
+            raise SnapshotRefused(
+                FileRejectReason.MALFORMED, "unexpected data after the end of the body"
+            )
         try:
             decode64(head[4].decode())
         except ValueError as error:
@@ -140,7 +145,10 @@ class SignedFormat:
         if format_version > self.version:
             raise SnapshotRefused(
                 FileRejectReason.NEWER_FORMAT,
-                f"format {format_version} is not supported; this version reads up to {self.version}",
+                (
+                    f"format {format_version} is not supported; this version reads up to "
+                    f"{self.version}"
+                ),
             )
         return head, body
 
@@ -225,7 +233,11 @@ class Checksums:
             for name, changed_lines in lines.items()
         }
         after = Checksums()
-        after._collections = {name: collection_sums for name, collection_sums in sorted(collections.items()) if collection_sums.count}
+        after._collections = {
+            name: collection_sums
+            for name, collection_sums in sorted(collections.items())
+            if collection_sums.count
+        }
         return after
 
     @property
@@ -236,7 +248,10 @@ class Checksums:
     @property
     def sha256(self) -> str:
         """The hex checksum of all collections. The first access takes 7 ms per 100,000 records."""
-        lines = "".join(f"{name} {collection_sums.sha256}\n" for name, collection_sums in self._collections.items())
+        lines = "".join(
+            f"{name} {collection_sums.sha256}\n"
+            for name, collection_sums in self._collections.items()
+        )
         return sha256(lines.encode()).hexdigest()
 
     @property
@@ -271,12 +286,18 @@ class Checksums:
         return sorted({_key(line).decode() for line in lines})
 
     def _chunks(self) -> set[bytes]:
-        return {chunk for collection_sums in self._collections.values() for chunk in collection_sums.chunks}
+        return {
+            chunk
+            for collection_sums in self._collections.values()
+            for chunk in collection_sums.chunks
+        }
 
 
 BUNDLE: Final = SignedFormat(b"smartgw-bundle", b"smartgw/bundle/v1", 1, 512 << 20)
 """The bundle format. For scale, 100,000 apps with ten hostnames each take 40 MB."""
-DELTA_FORMAT: Final = SignedFormat(b"smartgw-difference", b"smartgw/difference/v1", 1, BUNDLE.max_bytes)
+DELTA_FORMAT: Final = SignedFormat(
+    b"smartgw-difference", b"smartgw/difference/v1", 1, BUNDLE.max_bytes
+)
 MEDIA_TYPE: Final = "application/vnd.smartgw.bundle"
 GENERATION_HEADER: Final = "Smartgw-Generation"
 POLL_SECONDS: Final = 30
@@ -396,7 +417,9 @@ def read_lines(body: bytes) -> tuple[dict[str, Any], dict[str, bytes | None]]:
     return head, values
 
 
-def read_bundle(data: bytes, keys: Sequence[PublicKey] | None, file_format: SignedFormat = BUNDLE) -> Bundle:
+def read_bundle(
+    data: bytes, keys: Sequence[PublicKey] | None, file_format: SignedFormat = BUNDLE
+) -> Bundle:
     """Parse a bundle signed by one of `keys`, or skip the signature check if `keys` is None.
 
     Raises:
@@ -431,4 +454,6 @@ def _parse_header(fields: Mapping[str, Any]) -> BundleHead:
             scope = BundleScope(cluster, gateway, tuple(tenants))
         case _:
             raise ValueError("scope: must name a cluster, a gateway and a list of tenants")
-    return BundleHead(scope, generation, float(time), {name: fields[name] for name in _CHECKSUM_FIELDS})
+    return BundleHead(
+        scope, generation, float(time), {name: fields[name] for name in _CHECKSUM_FIELDS}
+    )

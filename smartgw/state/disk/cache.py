@@ -12,7 +12,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from smartgw.state.desired import ConfigState, Draft, Skipped, Stored, parse_bundle_value, bundle_value
+from smartgw.state.config_state import (
+    ConfigState,
+    Draft,
+    Skipped,
+    Stored,
+    bundle_value,
+    parse_bundle_value,
+)
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     BUNDLE,
@@ -21,9 +28,9 @@ from smartgw.state.disk.bundle import (
     BundleScope,
     Checksums,
     FileRejectReason,
-    SignedFormat,
     HighestSeen,
     RecordValues,
+    SignedFormat,
     SnapshotRefused,
     malformed,
     read_bundle,
@@ -38,7 +45,9 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-JOURNAL_ENTRY_FORMAT: Final = SignedFormat(b"smartgw-changes", b"smartgw/changes/v1", 1, BUNDLE.max_bytes)
+JOURNAL_ENTRY_FORMAT: Final = SignedFormat(
+    b"smartgw-changes", b"smartgw/changes/v1", 1, BUNDLE.max_bytes
+)
 SMALL_BUNDLE_RECORDS: Final = 1_000
 """A bundle with at most this many records is rewritten soon after each change."""
 _MIN_JOURNAL_BYTES: Final = 1 << 20
@@ -70,7 +79,9 @@ def yielding_gil(items: Iterable[T]) -> Iterator[T]:
             time.sleep(0)
 
 
-def _entry(state: ConfigState, before: ConfigState | None, stamp: Stamp, identity: Identity) -> bytes:
+def _entry(
+    state: ConfigState, before: ConfigState | None, stamp: Stamp, identity: Identity
+) -> bytes:
     """Build the journal entry from `before` to `state`, or the first entry if `before` is None."""
 
     def line(key: str) -> bytes | None:
@@ -87,10 +98,14 @@ def _entry(state: ConfigState, before: ConfigState | None, stamp: Stamp, identit
         "lift": state.generation_offset,
         "after": None if before is None else before.digest,
     }
-    return JOURNAL_ENTRY_FORMAT.seal(write_lines(head, ((key, line(key)) for key in yielding_gil(keys))), identity)
+    return JOURNAL_ENTRY_FORMAT.seal(
+        write_lines(head, ((key, line(key)) for key in yielding_gil(keys))), identity
+    )
 
 
-def read(data: bytes, changes: bytes, seen: HighestSeen, cluster: str, key: PublicKey) -> SavedState:
+def read(
+    data: bytes, changes: bytes, seen: HighestSeen, cluster: str, key: PublicKey
+) -> SavedState:
     """Load the state from a bundle and its journal. Raises SnapshotRefused.
 
     Unreadable records are not an error here, and are treated as they are in the bucket.
@@ -114,13 +129,18 @@ def read(data: bytes, changes: bytes, seen: HighestSeen, cluster: str, key: Publ
     return saved
 
 
-def _apply_entry(before: ConfigState, body: bytes, values: RecordValues, cluster: str) -> SavedState:
+def _apply_entry(
+    before: ConfigState, body: bytes, values: RecordValues, cluster: str
+) -> SavedState:
     """Apply a journal entry. `values` supplies the values that the entry's lines omit."""
     draft = Draft(before)
     try:
         head, lines = read_lines(body)
         stamp, bucket = stamp_of(head), head.get("bucket")
-        revision, draft.generation_offset = _count(head, "revision"), _count({"lift": 0, **head}, "lift")
+        revision, draft.generation_offset = (
+            _count(head, "revision"),
+            _count({"lift": 0, **head}, "lift"),
+        )
         if not isinstance(bucket, str) or (head.get("after") or _EMPTY_DIGEST) != before.digest:
             raise ValueError("the journal entry does not follow the previous entry")
         for key, line in yielding_gil(lines.items()):
@@ -148,7 +168,11 @@ def _record(key: str, line: bytes, values: RecordValues) -> Stored | Skipped:
         raise ValueError("a record has no value")
     stored = parse_bundle_value(key, value, int(revision), float(written))
     # The bucket may hold a different serialization of the record, so keep the saved digest.
-    return stored if stored.digest_part == int(digest_part, 16) else replace(stored, digest_part=int(digest_part, 16))
+    return (
+        stored
+        if stored.digest_part == int(digest_part, 16)
+        else replace(stored, digest_part=int(digest_part, 16))
+    )
 
 
 class StateFileWriter(BundleWriter[SavedState]):
@@ -169,7 +193,9 @@ class StateFileWriter(BundleWriter[SavedState]):
 
     def read(self) -> SavedState | None:
         cluster, key = self._scope.cluster, self._files.identity().public_key
-        saved = self._files.load(lambda data, changes, seen: read(data, changes, seen, cluster, key))
+        saved = self._files.load(
+            lambda data, changes, seen: read(data, changes, seen, cluster, key)
+        )
         if saved is not None:
             count, age = len(saved.state.records), self._wall() - saved.time
             _log.info(

@@ -20,7 +20,13 @@ from typing import Any, Final, Generic, TypeVar
 
 from smartgw.base.identity import _FRESH_SEED, SEED
 from smartgw.state import predecessor
-from smartgw.state.disk.bundle import BUNDLE, SAFE_INTEGERS, FileRejectReason, HighestSeen, SnapshotRefused
+from smartgw.state.disk.bundle import (
+    BUNDLE,
+    SAFE_INTEGERS,
+    FileRejectReason,
+    HighestSeen,
+    SnapshotRefused,
+)
 from smartgw_hosts import keyfile
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
@@ -62,7 +68,9 @@ def check_stamp(stamp: Stamp, cluster: str, seen: int) -> None:
     `seen` is the highest generation that has been written to this directory.
     """
     if stamp.cluster != cluster:
-        raise SnapshotRefused(FileRejectReason.FOREIGN_CLUSTER, f"does not belong to cluster {cluster}")
+        raise SnapshotRefused(
+            FileRejectReason.FOREIGN_CLUSTER, f"does not belong to cluster {cluster}"
+        )
     if stamp.generation < seen:
         raise SnapshotRefused(
             FileRejectReason.ROLLED_BACK,
@@ -73,7 +81,9 @@ def check_stamp(stamp: Stamp, cluster: str, seen: int) -> None:
 MAX_QUARANTINED_FILES: Final = 5
 """The number of rejected files to keep for diagnosis."""
 _FIXES = {
-    FileRejectReason.ROLLED_BACK: "to roll back deliberately, first remove the file named {generation}",
+    FileRejectReason.ROLLED_BACK: (
+        "to roll back deliberately, first remove the file named {generation}"
+    ),
     FileRejectReason.FOREIGN_KEY: (
         "files signed by a previous identity cannot be verified; this is expected after changing "
         "identity.seed_file or state.public_keys"
@@ -257,7 +267,9 @@ class BundleFolder(StateFolder):
 
     def __init__(self, path: Path, seed_file: Path | None) -> None:
         consequence = "the state will be available once it has been read from its source"
-        super().__init__(path, FileKind("desired", "desired.", BUNDLE.max_bytes, consequence), seed_file)
+        super().__init__(
+            path, FileKind("desired", "desired.", BUNDLE.max_bytes, consequence), seed_file
+        )
         self._changes = ""
 
     def load(self, decode: Callable[[bytes, bytes, HighestSeen], T]) -> T | None:

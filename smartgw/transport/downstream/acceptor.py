@@ -88,7 +88,9 @@ class Acceptor:
             return
         for endpoint in self._endpoints:
             running = self._batches.get(endpoint)
-            if (running is None or running.done()) and accept_queue_length(endpoint.socket) >= ACCEPT_BATCH_SIZE:
+            if (running is None or running.done()) and accept_queue_length(
+                endpoint.socket
+            ) >= ACCEPT_BATCH_SIZE:
                 self._batches[endpoint] = self._loop.create_task(self._accept_batches(endpoint))
 
     async def _accept_batches(self, endpoint: _Endpoint) -> None:
@@ -121,7 +123,9 @@ class Acceptor:
     async def _accept(self, endpoint: _Endpoint) -> asyncio.Server:
         sock = endpoint.socket.dup()
         try:
-            return await self._loop.create_server(endpoint.protocol_factory, sock=sock, backlog=_BACKLOG)
+            return await self._loop.create_server(
+                endpoint.protocol_factory, sock=sock, backlog=_BACKLOG
+            )
         except BaseException:
             sock.close()
             raise

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from struct import Struct
 from typing import Final
 
-from smartgw_certs.choice import Certificate, CertificateIndex, choose
+from smartgw_certs.selection import Certificate, CertificateIndex, choose
 
 _SECP256R1, _X25519, _X25519MLKEM768 = 23, 29, 4588
 GROUPS: Final = {_SECP256R1: "prime256v1"}
@@ -53,7 +53,9 @@ def has_hello(data: bytes) -> bool:
     if data[:1] != b"\x16":
         return bool(data)
     size = int.from_bytes(data[3:5])
-    return len(data) > _RECORD_HEADER_BYTES and (size > _MAX_RECORD_BYTES or len(data) >= _RECORD_HEADER_BYTES + size)
+    return len(data) > _RECORD_HEADER_BYTES and (
+        size > _MAX_RECORD_BYTES or len(data) >= _RECORD_HEADER_BYTES + size
+    )
 
 
 def read_hello(hello: bytes) -> tuple[int, bytes]:

@@ -9,7 +9,7 @@ from http import HTTPStatus
 from typing import Final, cast
 
 from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
-from smartgw.transport import turns
+from smartgw.transport import scheduling as turns
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -59,16 +59,16 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     __slots__ = (
         "_body",
         "_body_left",
+        "_body_paused",
         "_buffer",
-        "_write_paused",
         "_chunked_out",
         "_closing",
-        "_body_paused",
         "_deferred",
+        "_has_length",
         "_linger_end",
         "_listener",
         "_processing",
-        "_has_length",
+        "_write_paused",
         "nonce",
         "transport",
     )
@@ -136,7 +136,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             if self._buffer:
                 buffered, self._buffer = self._buffer, b""
                 data, received = buffered + data, data
-                if only_extends_line(buffered, received) and len(data) <= self._listener.bounds.head:
+                if (
+                    only_extends_line(buffered, received)
+                    and len(data) <= self._listener.bounds.head
+                ):
                     self._buffer = data
                     return
             else:
@@ -238,7 +241,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             start += 2  # RFC 9112 2.2: one leading empty line is allowed
         end = data.find(b"\r\n\r\n", start)
         handler = self._handler
-        bounds = listener.bounds if self.client_address.peer_connection is None else listener.peer_bounds
+        bounds = (
+            listener.bounds if self.client_address.peer_connection is None else listener.peer_bounds
+        )
         try:
             if end < 0 or end - start > bounds.head:
                 check_partial(data[start:], bounds)
@@ -549,7 +554,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         unread, self._buffer = bool(self._buffer), b""
         now = listener.loop.time()
         self.deadline = now + listener.timeouts.response_body
-        if exchange.request_done and not unread and exchange.reason not in _REASONS_WITH_UNREAD_DATA:
+        if (
+            exchange.request_done
+            and not unread
+            and exchange.reason not in _REASONS_WITH_UNREAD_DATA
+        ):
             # Close together with the other writes of this iteration.
             self._linger_end = self.deadline
             self._handler.flush_queue.call_before_flush(self.transport.close)
@@ -616,7 +625,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.transport.resume_reading()
 
 
-_REASONS_WITH_UNREAD_DATA = frozenset(reason for reason, answer in ERROR_SPECS.items() if answer.close)
+_REASONS_WITH_UNREAD_DATA = frozenset(
+    reason for reason, answer in ERROR_SPECS.items() if answer.close
+)
 """Error reasons after which the client may still be sending data."""
 
 

@@ -51,9 +51,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     """
 
     __slots__ = (
+        "_deferred",
         "_frames",
         "_head_deadline",
-        "_deferred",
         "_unread",
         "_unsent_bytes",
         "_window",
@@ -273,7 +273,11 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def abort_short_lived(self) -> None:
         """Abort all but the long-lived streams, and close the connection when those end."""
         streams = self._streams.values()
-        short_lived = [stream for stream in streams if stream.exchange is None or not stream.exchange.long_lived]
+        short_lived = [
+            stream
+            for stream in streams
+            if stream.exchange is None or not stream.exchange.long_lived
+        ]
         if len(short_lived) == len(streams):
             self.abort()
             return

@@ -11,7 +11,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.fair_share import MemoryPressure, connection_limits, connection_key, can_acquire_share
+from smartgw.base.fair_share import (
+    MemoryPressure,
+    can_acquire_share,
+    connection_key,
+    connection_limits,
+)
 from smartgw.base.os import descriptors, memory
 from smartgw.base.telemetry.traffic_counts import adjust_count
 from smartgw.routing.clusters.forward_tokens import Keyring
@@ -20,8 +25,8 @@ from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, Fo
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.headers import bounds_for_peers
+from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing
-from smartgw.transport.turns import FairScheduler
 from smartgw.transport.upgrade import Relay
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.http.writer import BufferedWriter
@@ -105,22 +110,26 @@ class Listener(Timing):
         self.forwarded.trust(settings.proxy.trusted_proxies)
         self._per_address = settings.limits.connections_per_address
         self._single_worker = settings.processes.workers == 1
-        self._max_connections, _ = connection_limits(descriptors.open_file_limit(), settings.limits.connections)
+        self._max_connections, _ = connection_limits(
+            descriptors.open_file_limit(), settings.limits.connections
+        )
         self._total_limit = CapacityLimit.CONNECTIONS
         if self._max_connections < settings.limits.connections:
             self._total_limit = CapacityLimit.OPEN_FILES
         mib = settings.limits.memory_mib
         memory_limit = mib << 20 if mib is not None else memory.limit()
         self._pressure = MemoryPressure(memory_limit)
-        self.unread.limit = _MAX_UNREAD_BYTES if memory_limit is None else min(_MAX_UNREAD_BYTES, memory_limit // 2)
+        self.unread.limit = (
+            _MAX_UNREAD_BYTES if memory_limit is None else min(_MAX_UNREAD_BYTES, memory_limit // 2)
+        )
 
     async def listen(
         self, sockets: Iterable[socket.socket], protocol_factory: Callable[[], asyncio.Protocol]
     ) -> None:
         """Accept on bound sockets, without closing them later.
 
-        `protocol_factory` returns the protocol of each connection. The protocol calls `admit` once it knows the
-        client's address.
+        `protocol_factory` returns the protocol of each connection. The protocol calls `admit` once
+        it knows the client's address.
         """
         if self._timer is None:
             self._check_resources()
@@ -129,7 +138,11 @@ class Listener(Timing):
     def update_keyring(self, keyring: Keyring) -> None:
         """Replace the keys of the clusters. Peer connections of removed clusters end (4.5)."""
         self.token_verifier.keyring = keyring
-        removed = [connection for connection in self.peer_connections if not keyring.offers(connection.client_address.cluster)]
+        removed = [
+            connection
+            for connection in self.peer_connections
+            if not keyring.offers(connection.client_address.cluster)
+        ]
         for connection in removed:
             connection.close_idle()
         if removed:
@@ -164,7 +177,9 @@ class Listener(Timing):
         counters.connections_total += 1
         client_key = connection_key(connection.client_address.peer)
         count = self._count_by_client.get(client_key, 0)
-        fair = count < self._per_address and can_acquire_share(self._max_connections, len(self._open), count)
+        fair = count < self._per_address and can_acquire_share(
+            self._max_connections, len(self._open), count
+        )
         if not self.has_capacity() or not (fair or connection.client_address.trusted):
             counters.connections_rejected += 1
             counters.capacity_rejected[self.exceeded_limit(connection.client_address)] += 1
@@ -286,7 +301,9 @@ class Listener(Timing):
         interval = _MEMORY_NEAR_INTERVAL if pressure.near_limit else _MEMORY_INTERVAL
         # Schedule the next check first, so that it runs even if the code below runs out of memory.
         self._timer = self.loop.call_later(interval, self._check_resources)
-        has_headroom = self._max_connections - len(self._open) >= _BATCH_HEADROOM and not pressure.near_limit
+        has_headroom = (
+            self._max_connections - len(self._open) >= _BATCH_HEADROOM and not pressure.near_limit
+        )
         # Handshakes are processed a few at a time, so accepting more would only lengthen each
         # iteration.
         if has_headroom and len(self.prefaces) + len(self.peer_prefaces) < ACCEPT_BATCH_SIZE:

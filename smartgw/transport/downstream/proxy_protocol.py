@@ -122,7 +122,9 @@ class ProxyPreface(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, listener: Listener, scheme: bytes, protocol_factory: ProtocolFactory) -> None:
+    def __init__(
+        self, listener: Listener, scheme: bytes, protocol_factory: ProtocolFactory
+    ) -> None:
         self._listener = listener
         self._scheme = scheme
         self._protocol_factory = protocol_factory

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
-from smartgw.base.fair_share import connection_key, can_acquire_share
+from smartgw.base.fair_share import can_acquire_share, connection_key
 from smartgw.base.os import descriptors
 from smartgw.base.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import remote_address
@@ -59,7 +59,11 @@ class Handshakes:
         from_client = self._by_client.get(client_key)
         pending = 0 if from_client is None else len(from_client)
         fair = can_acquire_share(MAX_HANDSHAKES, len(self._unfinished), pending)
-        return None if fair and self._listener.has_capacity(pending) else from_client or self._unfinished
+        return (
+            None
+            if fair and self._listener.has_capacity(pending)
+            else from_client or self._unfinished
+        )
 
     def queue(self, connection: "TlsTransport", answered: bool) -> None:
         """Schedule the next step of a connection's handshake."""
@@ -126,7 +130,7 @@ class TlsTransport(TlsLayer):
         client: the address that a trusted load balancer reported, or None to use the socket's.
     """
 
-    __slots__ = ("_accept", "_handshakes", "_hello", "_protocol_factory", "deadline", "client_key")
+    __slots__ = ("_accept", "_handshakes", "_hello", "_protocol_factory", "client_key", "deadline")
 
     def __init__(
         self,
@@ -189,7 +193,10 @@ class TlsTransport(TlsLayer):
             return
         self._flush()
         self._handshakes.finish(self)
-        protocol_factory, self._protocol_factory = self._protocol_factory, None  # saves half a KiB per idle connection
+        protocol_factory, self._protocol_factory = (
+            self._protocol_factory,
+            None,
+        )  # saves half a KiB per idle connection
         assert protocol_factory is not None
         self._begin(protocol_factory(tls), rest)
 

@@ -38,20 +38,20 @@ from smartgw_hosts.ownership.clusters import Gateway
 from smartgw_hosts.protocol.addresses import (
     Address,
     AddressRefused,
-    endpoints,
     check_external_ip,
-    parse_address,
     check_host_ip,
+    endpoints,
+    parse_address,
 )
 from smartgw_hosts.protocol.challenge import (
     NONCE_BYTES,
     Challenge,
     Proof,
     Verdict,
-    verify_response,
-    refused_as_wrong_address,
     refused_as_stale,
+    refused_as_wrong_address,
     request,
+    verify_response,
 )
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.registry.clock import IssueClock
@@ -185,7 +185,8 @@ class Dialer:
         Raises:
             ConnectFailed: nothing but a challenge was sent.
         """
-        self.handler.flush_queue.flush_all()  # flush first, because connecting would delay pending writes
+        # flush first, because connecting would delay pending writes
+        self.handler.flush_queue.flush_all()
         clock = self._issue_clock
         issued = clock.offset(time.monotonic(), time.time())
         try:
@@ -209,7 +210,11 @@ class Dialer:
         return connection
 
     async def dial_gateway(
-        self, gateway: Gateway, tls: ssl.SSLContext | None, handshake: Handshake, signer: ForwardSigner
+        self,
+        gateway: Gateway,
+        tls: ssl.SSLContext | None,
+        handshake: Handshake,
+        signer: ForwardSigner,
     ) -> UpstreamConnection:
         """Open a verified connection to a gateway of the directory.
 
@@ -303,7 +308,9 @@ class Dialer:
                 )
             elif url.https:
                 external = self._external_networks
-                refusal = check_external_ip(ip, url.port, self._networks, own=self._gateways, allowed=external)
+                refusal = check_external_ip(
+                    ip, url.port, self._networks, own=self._gateways, allowed=external
+                )
             else:
                 refusal = check_host_ip(ip, url.port, self._networks, self._gateways)
             if refusal is None:
@@ -323,7 +330,10 @@ class Dialer:
             raise ConnectFailed(Verdict(Proof.ADDRESS_REFUSED, refused.reason)) from None
 
         def allowed(addresses: Sequence[str]) -> Sequence[str]:
-            return [endpoint.ip for endpoint in endpoints(address, addresses, self._networks, self._gateways)]
+            return [
+                endpoint.ip
+                for endpoint in endpoints(address, addresses, self._networks, self._gateways)
+            ]
 
         async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
             handshake = HostHandshake(self._challenge(host_id, text, key)) if prove else None
@@ -359,7 +369,9 @@ class Dialer:
             untried = [ip for ip in addresses if ip not in failures][:_MAX_ADDRESSES]
             for ip in untried:
                 try:
-                    connection = await self._connect_and_verify(ip, connect, self._connect_timeout / len(untried))
+                    connection = await self._connect_and_verify(
+                        ip, connect, self._connect_timeout / len(untried)
+                    )
                 except ConnectFailed as failed:
                     if refused_as_stale(failed.verdict) or refused_as_wrong_address(failed.verdict):
                         raise  # the host itself responded, so other addresses will not help
@@ -388,7 +400,9 @@ class Dialer:
         except OSError:
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, "DNS lookup failed")) from None
 
-    async def _connect_and_verify(self, ip: str, connect: Connect, seconds: float) -> UpstreamConnection:
+    async def _connect_and_verify(
+        self, ip: str, connect: Connect, seconds: float
+    ) -> UpstreamConnection:
         """Connect and verify within `seconds`. Raises ConnectFailed for any failure."""
         proven: VerdictFuture = self._loop.create_future()
         try:
@@ -408,7 +422,9 @@ class Dialer:
             detail = os.strerror(error.errno) if error.errno and error.errno > 0 else "no address"
             verdict = Verdict(Proof.UNREACHABLE, detail)
             dropped = error.errno in (errno.ECONNRESET, errno.EPIPE)
-            raise ConnectFailed(verdict, silent=error.errno in _UNREACHABLE_ERRNOS, dropped=dropped) from None
+            raise ConnectFailed(
+                verdict, silent=error.errno in _UNREACHABLE_ERRNOS, dropped=dropped
+            ) from None
         try:
             async with asyncio.timeout(self._challenge_timeout):
                 verdict = await proven
@@ -455,7 +471,11 @@ class Dialer:
         if tls is None:
             return (await self._loop.create_connection(lambda: protocol, ip, port))[0]
         client = TlsClient(
-            self._loop, self.handler.flush_queue, context=tls, server_name=name, app_protocol=protocol
+            self._loop,
+            self.handler.flush_queue,
+            context=tls,
+            server_name=name,
+            app_protocol=protocol,
         )
         transport, _ = await self._loop.create_connection(lambda: client, ip, port)
         try:
@@ -506,7 +526,10 @@ class Dialer:
         wildcard listeners.
         """
         if self._is_wildcard_port(own_port):
-            local_address, remote = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
+            local_address, remote = (
+                transport.get_extra_info("sockname"),
+                transport.get_extra_info("peername"),
+            )
             if local_address and remote and local_address[0] == remote[0]:
                 transport.abort()
                 raise AddressRefused(f"port {own_port} belongs to the gateway itself")

@@ -89,7 +89,9 @@ class FairQueue(Generic[W]):
         if request not in self._failures:
             self.share.add(request.tenant, request.app_id)
         self._failures[request] = 0
-        self._by_tenant.setdefault(request.tenant, {}).setdefault(request.app_id, {})[request] = None
+        self._by_tenant.setdefault(request.tenant, {}).setdefault(request.app_id, {})[request] = (
+            None
+        )
 
     def count_failure(self, request: W) -> int:
         """Count a failure to connect for a request. Return the number so far."""

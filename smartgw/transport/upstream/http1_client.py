@@ -9,7 +9,8 @@ from typing import Final, Protocol, cast
 
 from smartgw.base.errors import Reason
 from smartgw.routing.clusters.forward_status import closes_peer_connection
-from smartgw.transport import headers, turns
+from smartgw.transport import headers
+from smartgw.transport import scheduling as turns
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
     SAFE_METHODS,
@@ -173,34 +174,34 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
     __slots__ = (
         "_body",
         "_buffer",
+        "_deferred",
         "_encrypted",
         "_fd",
+        "_handshake_response",
         "_interim",
-        "_deferred",
         "_left",
         "_method",
         "_on_lost",
         "_on_proof",
-        "_handshake_response",
         "_paused",
         "_poll",
         "_private",
-        "_verified",
         "_served",
         "_upgraded",
+        "_verified",
         "bounds",
-        "deadline",
         "checker",
+        "deadline",
         "exchange",
         "handler",
+        "handshake",
         "head",
         "idle_since",
         "idle_timeout",
         "loop",
-        "signer",
         "names",
-        "handshake",
         "owner",
+        "signer",
         "state",
         "transport",
     )
@@ -577,7 +578,9 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             return parse_response(head, self.names, self.bounds, self._method)
         return headers.parse_peer_response(head, self.names, self.bounds, self._method)
 
-    def _process_response(self, exchange: Exchange, head: ResponseHead, data: bytes, start: int) -> None:
+    def _process_response(
+        self, exchange: Exchange, head: ResponseHead, data: bytes, start: int
+    ) -> None:
         length = head.length
         if head.captured and closes_peer_connection(head.captured.get(headers.ANSWER, b"")):
             head.keep_alive = False

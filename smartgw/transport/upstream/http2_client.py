@@ -19,11 +19,11 @@ from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.grpc_web import GrpcWebCall
 from smartgw.transport.http2_fields import (
     OutgoingFields,
+    as_upgrade_response,
     connect_fields,
     plain_fields,
     read_response,
     request_fields,
-    as_upgrade_response,
 )
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
@@ -107,15 +107,15 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     __slots__ = (
         "_configured_streams",
-        "_initial_window",
-        "_window_budget",
         "_idle_timeout",
+        "_initial_window",
         "_max_streams",
         "_owner",
         "_poll",
+        "_window_budget",
         "bounds",
-        "deadline",
         "checker",
+        "deadline",
         "flushes",
         "handler",
         "last_received",
@@ -150,7 +150,12 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         """
         handler, self.bounds = connection.handler, connection.bounds
         super().__init__(
-            handler.flush_queue, connection.loop, connection.bounds, max_streams, window, any_resets=any_resets
+            handler.flush_queue,
+            connection.loop,
+            connection.bounds,
+            max_streams,
+            window,
+            any_resets=any_resets,
         )
         self._h2.set_local_window_size(max_streams * window + GROWTH_BUDGET_BYTES)
         self._initial_window = window
@@ -181,7 +186,12 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     def open_stream(self) -> "ClientStream | None":
         """Return a stream for the next request, or None if all are in use."""
-        if self._draining or self._closing or not self.ready or len(self.streams) >= self._max_streams:
+        if (
+            self._draining
+            or self._closing
+            or not self.ready
+            or len(self.streams) >= self._max_streams
+        ):
             return None
         if not self._h2.can_send_request or (not self.streams and self._poll.poll(0)):
             # Stream ids are exhausted, or the host has closed the socket and the loop has not
@@ -269,7 +279,9 @@ class Http2Client(Http2ClientSession["ClientStream"]):
     def _apply_settings(self) -> None:
         """Apply the host's SETTINGS, such as its limit of streams."""
         settings = self._h2.remote_settings
-        self._max_streams = min(self._configured_streams, settings[ngh2.Setting.MAX_CONCURRENT_STREAMS])
+        self._max_streams = min(
+            self._configured_streams, settings[ngh2.Setting.MAX_CONCURRENT_STREAMS]
+        )
         if self.ready:
             self._owner.stream_available()
         else:
@@ -332,6 +344,7 @@ class ClientStream(UpstreamStream):
     __slots__ = (
         "_answered",
         "_client",
+        "_grpc_web",
         "_h2",
         "_head",
         "_interim",
@@ -339,14 +352,13 @@ class ClientStream(UpstreamStream):
         "_tenant",
         "_upgraded",
         "_upgrading",
-        "_grpc_web",
         "_window",
-        "sent_at",
         "exchange",
         "flushes",
         "held",
         "number",
         "paused",
+        "sent_at",
     )
 
     def __init__(self, client: Http2Client, h2: ngh2.Connection) -> None:
@@ -389,7 +401,9 @@ class ClientStream(UpstreamStream):
         client = self._client
         self.exchange = exchange
         self._tenant = exchange.tenant
-        fields = request_fields(request, exchange.identity_lines(request), exchange.request_id, client.scheme)
+        fields = request_fields(
+            request, exchange.identity_lines(request), exchange.request_id, client.scheme
+        )
         # Otherwise this is a tunnel to an HTTP/1 app, whose agent closes the app's connection.
         if client.speaks_grpc and (headers.CREDENTIAL in request.captured or exchange.routed):
             fields = without_connection_auth(fields)
@@ -617,7 +631,9 @@ class ClientStream(UpstreamStream):
         """
         exchange.upstream = None
         sending = self._upgrading or not exchange.request_done
-        unfinished = sending or (self._client.is_stream_open(self) and self._h2.queued_body_size(self.number) > 0)
+        unfinished = sending or (
+            self._client.is_stream_open(self) and self._h2.queued_body_size(self.number) > 0
+        )
         self._detach()
         if unfinished:
             self._client.cancel(self)
@@ -732,7 +748,9 @@ class Http2HostPool(HostPool):
         self._clients[client] = None
 
     def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
-        self.fail_waiting(REASON_FOR_PROOF[verdict.reason], moving=refused_as_wrong_address(verdict))
+        self.fail_waiting(
+            REASON_FOR_PROOF[verdict.reason], moving=refused_as_wrong_address(verdict)
+        )
 
     def remove_client(self, client: Http2Client) -> None:
         """Remove a closed connection. If it never spoke HTTP/2, no request was sent on it."""

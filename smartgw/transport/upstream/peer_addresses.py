@@ -86,12 +86,16 @@ class GatewayResolver:
         """Apply a new list of clusters. Literal IP addresses take effect immediately."""
         self._listed = view.endpoints
         listed = () if view.clusters is None else view.clusters.clusters
-        all_addresses = {(gateway.host, gateway.port) for cluster in listed for gateway in cluster.gateways}
+        all_addresses = {
+            (gateway.host, gateway.port) for cluster in listed for gateway in cluster.gateways
+        }
         known = self._names
         self._names = {name: known.get(name, frozenset()) for name in all_addresses - self._listed}
         self._notify()
         if self._names and self._task is None:
-            self._task = asyncio.create_task(self._resolve_periodically(), name="gateway address resolver")
+            self._task = asyncio.create_task(
+                self._resolve_periodically(), name="gateway address resolver"
+            )
         self._changed.set()
 
     async def stop(self) -> None:

@@ -53,10 +53,10 @@ class PeerHandshake(ForwardSigner):
         "_cluster",
         "_counter",
         "_gateway",
+        "_keyring",
         "_loop",
         "_nonce",
         "_offset_ms",
-        "_keyring",
         "_signer",
         "_url",
         "idle_timeout",
@@ -248,9 +248,9 @@ class PeerPool(ExchangePool):
         "_cluster",
         "_gateways",
         "_hostless",
+        "_keyring",
         "_peer_pools",
         "_retired",
-        "_keyring",
         "_subsets",
         "excluded",
     )
@@ -302,7 +302,11 @@ class PeerPool(ExchangePool):
             return None
         now = self.pools.loop.time()
         previous = self._hostless.pop(target.app_id, {})
-        reported = {url: reported_at for url, reported_at in previous.items() if reported_at > now - _AVOID_LARGE_SECONDS}
+        reported = {
+            url: reported_at
+            for url, reported_at in previous.items()
+            if reported_at > now - _AVOID_LARGE_SECONDS
+        }
         reported[exchange.track_attempts().peer_url] = now
         if len(self._hostless) >= _MAX_AVOIDED_APPS:
             del self._hostless[next(iter(self._hostless))]
@@ -311,7 +315,9 @@ class PeerPool(ExchangePool):
 
     def _subset(self, excluded: frozenset[str]) -> "PeerPool | None":
         """Return the pool without these gateways, or None if no working gateway would be left."""
-        if not excluded or all(candidate.failing or candidate.gateway.url in excluded for candidate in self._gateways):
+        if not excluded or all(
+            candidate.failing or candidate.gateway.url in excluded for candidate in self._gateways
+        ):
             return None
         subset = self._subsets.get(excluded)
         if subset is not None:
@@ -369,7 +375,9 @@ class PeerPool(ExchangePool):
     def _choices(self) -> list[GatewayEndpoint]:
         """Return the gateways that can be dialed now, preferring to wait for a working one."""
         gateways = [gate for gate in self._gateways if not gate.failing] or self._gateways
-        return [gate for gate in gateways if gate.needs_connection() and not self._is_window_full(gate)]
+        return [
+            gate for gate in gateways if gate.needs_connection() and not self._is_window_full(gate)
+        ]
 
     def _is_window_full(self, gate: GatewayEndpoint) -> bool:
         return gate.dialing >= gate.window.size and not self._cluster.plain
@@ -439,7 +447,9 @@ class PeerPool(ExchangePool):
         if self.all_suspect() and len(self.waiting) > sum(gate.dialing for gate in self._gateways):
             # Otherwise, requests without their own handshake would wait through one failure after
             # another.
-            self.fail_waiting(REASON_FOR_PROOF[verdict.reason], moving=refused_as_wrong_address(verdict))
+            self.fail_waiting(
+                REASON_FOR_PROOF[verdict.reason], moving=refused_as_wrong_address(verdict)
+            )
 
     def count_failure(self, verdict: Verdict) -> None:
         self.pools.handler.counters.peer_connection_failures[verdict.reason] += 1
@@ -494,7 +504,11 @@ class PeerPool(ExchangePool):
 
         This does not affect how requests are routed.
         """
-        gateways = self._gateways if all_gateways or not self._gateways else [random.choice(self._gateways)]
+        gateways = (
+            self._gateways
+            if all_gateways or not self._gateways
+            else [random.choice(self._gateways)]
+        )
         failed: dict[str, str] = {}
         for gate in gateways:
             try:
@@ -518,7 +532,9 @@ class PeerPool(ExchangePool):
         self._keyring = keyring
         previous = {gate.gateway: gate for gate in self._gateways}
         listed = [candidate for candidate in cluster.gateways if candidate.url not in self.excluded]
-        self._set_gateways([previous.get(candidate) or GatewayEndpoint(self, candidate) for candidate in listed])
+        self._set_gateways(
+            [previous.get(candidate) or GatewayEndpoint(self, candidate) for candidate in listed]
+        )
         for excluded, subset in list(self._subsets.items()):
             if all(candidate.url in excluded for candidate in listed):
                 del self._subsets[excluded]
@@ -529,7 +545,9 @@ class PeerPool(ExchangePool):
             if gate not in self._gateways:
                 self._retire(gate)
         for gate in self._gateways:
-            unlisted = [candidate for candidate in gate.connections if not self._is_listed(candidate)]
+            unlisted = [
+                candidate for candidate in gate.connections if not self._is_listed(candidate)
+            ]
             if unlisted:
                 self._retire_connections(gate, unlisted)
         if self.waiting:
@@ -550,7 +568,9 @@ class PeerPool(ExchangePool):
         gate.close_idle()
         self._retired.append(gate)
 
-    def _retire_connections(self, gate: GatewayEndpoint, connections: list[UpstreamConnection]) -> None:
+    def _retire_connections(
+        self, gate: GatewayEndpoint, connections: list[UpstreamConnection]
+    ) -> None:
         """Let these connections finish their requests, and then close them."""
         retiring = GatewayEndpoint(self, gate.gateway)
         for connection in connections:
@@ -610,7 +630,9 @@ class PeerPools:
         if get is None:
             cluster, keyring = self._peers.get(cluster_id), self._keyring
             if cluster is not None and keyring is not None and keyring.offers(cluster_id):
-                get = self._pools_by_cluster[cluster_id] = PeerPool(self, cluster, keyring, frozenset())
+                get = self._pools_by_cluster[cluster_id] = PeerPool(
+                    self, cluster, keyring, frozenset()
+                )
         return get
 
     def update(self, view: ClusterView, keyring: Keyring) -> None:

@@ -86,8 +86,8 @@ class PoolEndpoint(ConnectionOwner):
         "_liveness",
         "connections",
         "dialing",
-        "last_response",
         "idle",
+        "last_response",
         "long_lived",
         "pool",
         "retired",
@@ -109,7 +109,9 @@ class PoolEndpoint(ConnectionOwner):
         """Return an idle connection for this exchange, or None."""
         idle = self.idle
         crowded = 2 * (self.pooled - len(idle)) >= self.pool.limit
-        if crowded and not self.shares.has_room_for_app(exchange.tenant, exchange.app_id, self.free):
+        if crowded and not self.shares.has_room_for_app(
+            exchange.tenant, exchange.app_id, self.free
+        ):
             return None
         while idle:
             connection = idle.pop()
@@ -495,10 +497,10 @@ class HostPool(ExchangePool):
         "_endpoint",
         "address",
         "entries",
-        "last_error",
         "host_header",
         "http2",
         "key",
+        "last_error",
         "suspect",
         "url",
         "weight",
@@ -717,7 +719,9 @@ class Pools:
         self.url_ejection_time = settings.upstream.url_ejection_time
         self.connect_seconds = settings.upstream.connect_timeout + self.silence
         self.dialer.configure(settings)
-        _, max_connections = connection_limits(descriptors.open_file_limit(), settings.limits.connections)
+        _, max_connections = connection_limits(
+            descriptors.open_file_limit(), settings.limits.connections
+        )
         self.set_max_connections(max_connections)
 
     def pool_for(self, host: HostEntry) -> HostPool:

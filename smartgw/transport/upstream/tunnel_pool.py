@@ -61,16 +61,16 @@ class TunnelClient(Http2Client):
     __slots__ = (
         "_any_resets",
         "_check_started",
-        "_next_ping",
-        "_holder",
         "_deferred_resets",
+        "_holder",
         "_max_requests",
         "_missed",
+        "_next_ping",
         "_pinged",
         "_replicas",
+        "_replicas_pending",
         "_sending_replicas",
         "_tunnel_owner",
-        "_replicas_pending",
         "boot",
         "end",
         "round_trip",
@@ -237,7 +237,9 @@ class TunnelClient(Http2Client):
         """Reset a stream. Resets are rate-limited, because some hosts disconnect after too many."""
         if not self.is_stream_open(stream):
             return
-        if self._any_resets or (not self._deferred_resets and not self._resets.take(self.loop.time())):
+        if self._any_resets or (
+            not self._deferred_resets and not self._resets.take(self.loop.time())
+        ):
             self._reset(stream.number, error)
             return
         if not self._deferred_resets:
@@ -298,7 +300,7 @@ class TunnelPool(HostPool):
     While the host has no tunnel it is suspect, and requests that no other host can take wait.
     """
 
-    __slots__ = ("_tunnels", "_reconnect_deadline")
+    __slots__ = ("_reconnect_deadline", "_tunnels")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)

@@ -11,7 +11,7 @@ _CHECK_THRESHOLD: Final = 2
 class UrlHealth:
     """The health of one upstream URL. Times are monotonic seconds."""
 
-    __slots__ = ("_ejected_until", "_streak", "_failures", "_healthy")
+    __slots__ = ("_ejected_until", "_failures", "_healthy", "_streak")
 
     def __init__(self) -> None:
         self._ejected_until = 0.0

@@ -89,7 +89,10 @@ def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[
     service.put("neighbor", hostnames=["other.example.com", "a.shop.example.com"])
     for gateway in gateways:
         wait_until(lambda gateway=gateway: gateway.ask("shop.example.com").status == 200)  # type: ignore[misc]
-        told = [value.decode() for value in gateway.request("shop.example.com").header_values("set-cookie")]
+        told = [
+            value.decode()
+            for value in gateway.request("shop.example.com").header_values("set-cookie")
+        ]
         assert told == ["c0=1; Domain=example.com", "c1=1; Domain=shop.example.com", "c2=1", "c3=1"]
 
 

@@ -15,7 +15,7 @@ from tests.support.api.services import reason
 from tests.support.api_keys import change_key, make_key, register
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
 from tests.support.programs import run
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
 
@@ -247,7 +247,9 @@ def test_rules_ask_for_consumers(cluster: Cluster, gateway: Gateway) -> None:
     assert status in (200, 201), body
     _, key = make_key(gateway, host.app)
     _, staff = make_key(gateway, host.app, groups=["staff"])
-    wait_until(lambda: ask(gateway, host, target="/known").status == 401, description="rules in force")
+    wait_until(
+        lambda: ask(gateway, host, target="/known").status == 401, description="rules in force"
+    )
     assert ask(gateway, host).status == 200
     assert "x-api-key" not in received(ask(gateway, host, f"X-Api-Key: {key}", target="/known"))
     refused = ask(gateway, host, f"X-Api-Key: {key}", target="/staff")

@@ -13,7 +13,15 @@ import pytest
 
 from smartgw.commands.main import main
 from smartgw.control.health.heartbeat import GatewayReport, subject_of
-from tests.support.config_changes import ROLLBACKS, apply, call, gateway_reports, fetch_text, respond_with, gateways_with_shared_state
+from tests.support.config_changes import (
+    ROLLBACKS,
+    apply,
+    call,
+    fetch_text,
+    gateway_reports,
+    gateways_with_shared_state,
+    respond_with,
+)
 from tests.support.gateway import Gateway, wait_until
 from tests.support.paths import REPO
 
@@ -113,7 +121,9 @@ def test_an_ack_is_true(both: list[Gateway], run: Run) -> None:
     """16.4: after a write with `wait`, no process serves the old rules (Traefik 9670)."""
     apply(both[0], apps={"acked": {}}, rules={"acked": respond_with(0)})
     for number in range(1, 11):
-        written = call(both[number % 2], "PUT", "/api/v3/apps/acked/rules?wait=60", respond_with(number))
+        written = call(
+            both[number % 2], "PUT", "/api/v3/apps/acked/rules?wait=60", respond_with(number)
+        )
         assert written["acked"] == BOTH
         assert {fetch_text(gateway, "acked") for gateway in both * 3} == {str(number)}
     assert run("apps delete acked --wait") == (
@@ -172,7 +182,9 @@ def test_a_refusal_is_seen_everywhere(both: list[Gateway], folder: Path, run: Ru
     """16.3, 16.4, 16.17: the response, status and log show a rejection (Envoy Gateway 9198)."""
     plugin = "def before_request(request):\n    return None\n"
     (folder / "gw-0/plugins/geo.py").write_text(plugin)
-    apply(both[0], apps={"a": {}, "b": {}}, rules={"a": respond_with("old"), "b": respond_with("old")})
+    apply(
+        both[0], apps={"a": {}, "b": {}}, rules={"a": respond_with("old"), "b": respond_with("old")}
+    )
     rules = {"a": respond_with("new", {"python": {"file": "geo.py"}}), "b": respond_with("new")}
     for answer in (apply(both[0], rules=rules, note="geo"), apply(both[0], rules=rules)):
         assert (answer["acked"], answer["refused"][0]["reason"]) == (BOTH[:1], "missing_plugin")

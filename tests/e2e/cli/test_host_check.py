@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.commands import main
-from smartgw_hosts.bus.user_key import user_key
+from smartgw_hosts.nats_client.user_key import user_key
 from smartgw_hosts.protocol import enrollment
 from tests.support.gateway import Cluster, seed_file, wait_until
 from tests.support.programs import SMARTGW, Program

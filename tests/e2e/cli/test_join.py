@@ -56,7 +56,9 @@ class Host:
 
     def says(self, text: str) -> None:
         """Wait until the log contains `text`."""
-        wait_until(lambda: text in self.log, timeout=60, description=lambda: f"{text!r} in {self.log}")
+        wait_until(
+            lambda: text in self.log, timeout=60, description=lambda: f"{text!r} in {self.log}"
+        )
 
     def end(self, number: signal.Signals = signal.SIGINT) -> int:
         """Stop the process and return its exit code."""
@@ -153,14 +155,23 @@ def test_it_can_be_started_again_and_beside_another(demo: Demo, tmp_path: Path) 
         for app, number in ((one, signal.SIGINT), (one, signal.SIGKILL), (two, signal.SIGTERM)):
             with host(folder, app.url, *of(demo)) as running:
                 assert "//mein-buro-2.smart-app.localhost:" in running.url(), running.log
-                assert used(demo, "mein-buro-2.smart-app.localhost", app.name) == [EXPECTED_APP_RESULTS] * 3
+                assert (
+                    used(demo, "mein-buro-2.smart-app.localhost", app.name)
+                    == [EXPECTED_APP_RESULTS] * 3
+                )
                 assert running.end(number) in (0, -signal.SIGKILL)
         with host(folder, one.url, *of(demo)) as first:
             assert first.url()
             with host(folder, two.url, *of(demo)) as second:
                 assert "//mein-buro-2-2.smart-app.localhost:" in second.url(), second.log
-                assert used(demo, "mein-buro-2-2.smart-app.localhost", "two") == [EXPECTED_APP_RESULTS] * 3
-                assert used(demo, "mein-buro-2.smart-app.localhost", "one") == [EXPECTED_APP_RESULTS] * 3
+                assert (
+                    used(demo, "mein-buro-2-2.smart-app.localhost", "two")
+                    == [EXPECTED_APP_RESULTS] * 3
+                )
+                assert (
+                    used(demo, "mein-buro-2.smart-app.localhost", "one")
+                    == [EXPECTED_APP_RESULTS] * 3
+                )
 
 
 def test_the_first_host_may_have_an_id_of_its_own(demo: Demo, tmp_path: Path) -> None:

@@ -29,7 +29,9 @@ def ask(plugged: PluginGateway, host: Host, count: int, statuses: list[int]) -> 
             statuses.append(client.read_response("GET").status)
 
 
-def beside(plugged: PluginGateway, quiet: Host, host: Host, count: int) -> tuple[list[int], int, float]:
+def beside(
+    plugged: PluginGateway, quiet: Host, host: Host, count: int
+) -> tuple[list[int], int, float]:
     """Return an app's statuses, plus the failures and p99 of a concurrent healthy app."""
     statuses: list[int] = []
     threads = [
@@ -69,4 +71,6 @@ def main(count: int, names: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000, sys.argv[2:] or [*FAILING_PLUGINS]))
+    sys.exit(
+        main(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000, sys.argv[2:] or [*FAILING_PLUGINS])
+    )

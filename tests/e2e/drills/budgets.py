@@ -25,7 +25,7 @@ from tests.support.api_keys import change_key, make_key, register
 from tests.support.budget_gateway import CHAT, BudgetGateway, model, stream
 from tests.support.federation import Federation
 from tests.support.gateway import DEFAULT_TIMEOUTS, Gateway, Host, wait_until
-from tests.support.generations import FAST_SHUTDOWN, signal_and_wait, exit_code
+from tests.support.generations import FAST_SHUTDOWN, exit_code, signal_and_wait
 from tests.support.raw_http import RawResponse
 from tests.support.servers import Valkey
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
@@ -116,7 +116,9 @@ def secrets(folder: Path) -> tuple[str, bool]:
     # Valkey's append-only file contains every key and value ever written.
     with (
         Valkey("--appendonly", "yes") as valkey,
-        BudgetGateway(folder, {**settings, **FAST_SHUTDOWN, "redis": {"servers": [valkey.url]}}) as metered,
+        BudgetGateway(
+            folder, {**settings, **FAST_SHUTDOWN, "redis": {"servers": [valkey.url]}}
+        ) as metered,
     ):
         gateway, callers = metered.gateway, ["keys", {"issuer": issuing.NAME, "role": "invoker"}]
         gateway.internal("/metrics/apps")

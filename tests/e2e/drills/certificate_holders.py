@@ -273,7 +273,9 @@ def stopped(site: Site, ledger: Ledger, names: Sequence[str], turn: int) -> set[
         else:
             ledger.gateways[holder].kill()
             ledger.gateways[holder].start()
-    wait_until(lambda: late <= ledger.refused.keys(), description=lambda: late - ledger.refused.keys())
+    wait_until(
+        lambda: late <= ledger.refused.keys(), description=lambda: late - ledger.refused.keys()
+    )
     wait_until(lambda: all(len(one) == 1 for one in site.shown(names).values()))
     after = site.shown(names)
     new = sum(before[name] != after[name] for name in names)

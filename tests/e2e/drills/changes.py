@@ -25,7 +25,14 @@ import nats
 from nats.js.errors import KeyNotFoundError
 
 from smartgw.state import jetstream
-from tests.support.config_changes import apply, call, gateway_reports, fetch_text, respond_with, gateways_with_shared_state
+from tests.support.config_changes import (
+    apply,
+    call,
+    fetch_text,
+    gateway_reports,
+    gateways_with_shared_state,
+    respond_with,
+)
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.jetstream_api import jetstream_request, restored_from_backup
 from tests.support.state_stores import BUCKET, NatsCluster
@@ -138,7 +145,9 @@ def acks(gateways: list[Gateway], _: NatsCluster, share: float) -> tuple[str, bo
             written = call(writer, "PUT", "/api/v3/apps/shop/rules?wait=10", respond_with(number))
             asked = [one for n, one in enumerate(gateways) if f"c1/gw-{n}" in written["acked"]]
             acked += len(asked)
-            old += sum(text != str(number) for text in pool.map(fetch_text, asked, ["shop"] * len(asked)))
+            old += sum(
+                text != str(number) for text in pool.map(fetch_text, asked, ["shop"] * len(asked))
+            )
     good = not old and acked == writes * len(gateways)
     return f"{writes:,} writes, {acked:,} ACKs, {old} of them served the old", good
 
@@ -148,7 +157,9 @@ def versions(gateways: list[Gateway], bus: NatsCluster, _: float) -> tuple[str, 
     for gateway in gateways:
         apply(gateway, delete=[f"{kind}/{app}" for kind in ("apps", "rules") for app in apps])
         random.shuffle(apps)
-        apply(gateway, apps={app: {} for app in apps}, rules={app: respond_with(app) for app in apps})
+        apply(
+            gateway, apps={app: {} for app in apps}, rules={app: respond_with(app) for app in apps}
+        )
         made.add(agreed(gateways))
     with restored_from_backup(bus.all[0], BUCKET):
         before = apply(gateways[0], apps={"lost": {}})["generation"]
@@ -201,7 +212,12 @@ def main() -> int:
     bus = NatsCluster()
     try:
         asyncio.run(bus.start())
-        wait_until(lambda: "config" in jetstream_request(bus.all[0], *jetstream.create_bucket_request(BUCKET, 3)))
+        wait_until(
+            lambda: (
+                "config"
+                in jetstream_request(bus.all[0], *jetstream.create_bucket_request(BUCKET, 3))
+            )
+        )
         servers = bus.servers * 2
         settings = [
             {"nats": {"servers": servers[n % 3 :][:3]}, "processes": {"workers": 2 if n > 3 else 1}}

@@ -69,7 +69,9 @@ class Prometheus(Server):
     def ask(self, path: str, **parameters: str) -> Any:
         """Call the Prometheus API and return the response's data."""
         where = ApiEndpoint(f"127.0.0.1:{self.port}")
-        return response_body(ask_api(where, "GET", f"/api/v1/{path}?{urlencode(parameters)}"))["data"]
+        return response_body(ask_api(where, "GET", f"/api/v1/{path}?{urlencode(parameters)}"))[
+            "data"
+        ]
 
     def has_data(self, query: str) -> bool:
         """Whether a query yields a number."""
@@ -125,7 +127,9 @@ def main() -> int:
 def unanswered(prometheus: Prometheus, facts: dict[str, Any]) -> Iterator[str]:
     """Send requests, and yield the queries without data."""
     # Gateways start collecting per-app metrics at the first scrape.
-    wait_until(lambda: prometheus.has_data("min(up) == 1 and count(up) == 4"), description="scrapes")
+    wait_until(
+        lambda: prometheus.has_data("min(up) == 1 and count(up) == 4"), description="scrapes"
+    )
     for number in range(REQUESTS):
         demo_request(facts, "/", app=APP, cluster_index=number % 2)
     # A rate needs two different samples, so the model is called before and after a scrape.

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from tests.support.directory_server import LiveValidator, http_response, chunked, list_text
+from tests.support.directory_server import LiveValidator, chunked, http_response, list_text
 from tests.support.gateway import Cluster, Gateway, identity_of, seed_file, wait_until
 from tests.support.raw_http import Downstream
 from tests.support.servers import Nats, free_port

@@ -20,7 +20,7 @@ import nats
 from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import PROVEN, DomainProof
-from smartgw.features.domains.records import DomainClaim, ClusterCheck
+from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.state import jetstream
 from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.domain_lives import GONE, Side, Table

@@ -24,7 +24,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.records import register
 from smartgw.features.domains import proofs
 from smartgw.features.domains.lifecycle import DAY, ClaimState
-from smartgw.features.domains.prober import Claim, ProofProber, CheckResult
+from smartgw.features.domains.prober import CheckResult, Claim, ProofProber
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
@@ -33,9 +33,9 @@ from smartgw.features.domains.proofs import (
     ProofVerdict,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
-from smartgw.features.domains.records import DomainClaim, ClusterCheck
+from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.features.domains.service import DomainWatcher
-from smartgw.state.desired import Draft, KeyValueEntry
+from smartgw.state.config_state import Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns import authority
 from smartgw_dns.zones.catalog import Catalog
@@ -171,7 +171,12 @@ def drill(count: int) -> bool:
     moved = sum(not claim.served for claim, _ in found(store))
     clock.close()
     print(f"  a day without an answer: {moved} domains moved", flush=True)
-    good = len(wire.operation) == count and wire.most <= authority.QUERIES_PER_SECOND and not written and not moved
+    good = (
+        len(wire.operation) == count
+        and wire.most <= authority.QUERIES_PER_SECOND
+        and not written
+        and not moved
+    )
     print(f"{count} domains: {'as they must' if good else 'NOT as they must'}")
     return good
 

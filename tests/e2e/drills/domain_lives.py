@@ -21,7 +21,7 @@ from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.queries import get_app, name_holder
 from smartgw.features.domains.api import DomainWrite
-from smartgw.features.domains.prober import Claim, ProofProber, CheckResult
+from smartgw.features.domains.prober import CheckResult, Claim, ProofProber
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
@@ -32,7 +32,7 @@ from smartgw.features.domains.proofs import (
 from smartgw.features.domains.records import get_claim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.servers import Nats
 from tests.support.state_stores import Gateways, OneGateway, until

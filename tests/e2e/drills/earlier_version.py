@@ -18,7 +18,14 @@ from pathlib import Path
 from smartgw.state import jetstream
 from tests.e2e.drills.machine import cpu
 from tests.e2e.drills.many_apps import fill
-from tests.support.config_changes import apply, call, with_own_folders, gateway_reports, fetch_text, respond_with
+from tests.support.config_changes import (
+    apply,
+    call,
+    fetch_text,
+    gateway_reports,
+    respond_with,
+    with_own_folders,
+)
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.jetstream_api import jetstream_request
 from tests.support.legacy_settings import command_for

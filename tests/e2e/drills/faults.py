@@ -229,7 +229,9 @@ def main(argv: Sequence[str]) -> int:
             finally:
                 drill.over.set()
                 breaking.join()
-            wait_until(lambda: len(drill.logged()) >= args.requests * 0.99, description="the log written")
+            wait_until(
+                lambda: len(drill.logged()) >= args.requests * 0.99, description="the log written"
+            )
             return _report(drill, len(called))
 
 

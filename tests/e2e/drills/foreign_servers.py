@@ -108,9 +108,14 @@ def main() -> int:
                 for site in sites:
                     hostname = clusters.sent_to({"urls": [f"https://{site.host}:{site.port}/v1"]})
                     if site.name == "good":
-                        wait_until(lambda at=hostname: gateway.request(at).status == 200, description="start")  # type: ignore[misc]
+                        wait_until(
+                            lambda at=hostname: gateway.request(at).status == 200,
+                            description="start",
+                        )  # type: ignore[misc]
                     for number in range(REQUESTS if site.name == "good" else 1):
-                        answer = gateway.request(hostname, f"/{number}%2F?", ("GET", "PUT")[number % 2])
+                        answer = gateway.request(
+                            hostname, f"/{number}%2F?", ("GET", "PUT")[number % 2]
+                        )
                         good = (answer.status, answer.body) == (200, f"/v1/{number}%2F?".encode())
                         refused = answer.status == 502 and site.name != "good"
                         right, wrong = right + (good or refused), wrong + (not good and not refused)

@@ -20,7 +20,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.support.gateway import Cluster, Gateway, Host
-from tests.support.generations import SocketActivatedGateway, Successor, clean_up_gateways, signal_and_wait, exit_code, gateway_with_handover
+from tests.support.generations import (
+    SocketActivatedGateway,
+    Successor,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+    signal_and_wait,
+)
 from tests.support.servers import die_with, free_port
 
 GRACE_SECONDS = 30.0

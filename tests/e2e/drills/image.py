@@ -24,7 +24,7 @@ from typing import Any
 from infra.release import artifacts
 from smartgw.base.build import record
 from tests.support.gateway import Cluster, Gateway
-from tests.support.generations import FAST_SHUTDOWN, signal_and_wait, restore
+from tests.support.generations import FAST_SHUTDOWN, restore, signal_and_wait
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET

@@ -27,7 +27,7 @@ from tests.e2e.drills.budgets import main
 from tests.support.api.services import reason
 from tests.support.budget_gateway import CHAT, BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, Gateway
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.upstreams import Connection, Request, each
 
 MIB = 1 << 20

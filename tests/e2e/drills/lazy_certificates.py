@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from smartgw.base.vault import Encryptor
+from smartgw.base.encryption import Encryptor
 from smartgw.features.apps.records import register
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state import jetstream
@@ -68,7 +68,9 @@ def records(count: int, vault: Encryptor) -> Iterator[tuple[str, bytes]]:
 def fill_certificates(cluster: Cluster, count: int, vault: Encryptor) -> int:
     """Write the certificates to their bucket and return the size of one record."""
     size = 0
-    jetstream_request(cluster.nats, *jetstream.create_bucket_request(CERTIFICATES, 1, BucketKind.CERTS))
+    jetstream_request(
+        cluster.nats, *jetstream.create_bucket_request(CERTIFICATES, 1, BucketKind.CERTS)
+    )
 
     def there() -> int:
         found = jetstream_request(cluster.nats, jetstream.bucket_info_subject(CERTIFICATES))

@@ -19,7 +19,7 @@ from smartgw.state.kinds import encode, key_of
 from tests.e2e.drills.machine import MIB, alone, change, cpu, many_files, metrics, unharmed
 from tests.e2e.drills.paced import Paced, Phase
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.jetstream_api import jetstream_request, count_messages, restored_from_backup
+from tests.support.jetstream_api import count_messages, jetstream_request, restored_from_backup
 from tests.support.raw_http import InvalidResponse
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
@@ -48,7 +48,9 @@ def fill(cluster: Cluster, records: Iterator[App]) -> None:
         written += 1
         if written % _CHUNK == 0:
             wait_until(lambda written=written: count_messages(cluster.nats) >= written)  # type: ignore[misc]
-    wait_until(lambda: count_messages(cluster.nats) >= written, description="all of it in the bucket")
+    wait_until(
+        lambda: count_messages(cluster.nats) >= written, description="all of it in the bucket"
+    )
 
 
 class Asked:

@@ -66,7 +66,10 @@ def clients(folder: Path) -> int:
 
 def opens(metered: BudgetGateway, host: Host, key: str) -> bool:
     """Return whether a key grants access to an app."""
-    return metered.gateway.request(host.hostname, "/v1/models", "GET", f"X-Api-Key: {key}").status < 400
+    return (
+        metered.gateway.request(host.hostname, "/v1/models", "GET", f"X-Api-Key: {key}").status
+        < 400
+    )
 
 
 @contextmanager
@@ -156,7 +159,10 @@ def broken_off(metered: BudgetGateway, hostname: str, number: int) -> tuple[str,
 
 def faults(folder: Path, count: int) -> int:
     """Call a model that fails in many ways, and check the cost of each call."""
-    with BudgetGateway(folder) as metered, mocked(folder / "llmock", "llmock", "serve", *_FAULTS) as port:
+    with (
+        BudgetGateway(folder) as metered,
+        mocked(folder / "llmock", "llmock", "serve", *_FAULTS) as port,
+    ):
         host_id, app = metered.cluster.new_host_id(), metered.cluster.new_app()
         with Sidecar(metered.cluster, host_id, [app], port):
             metered.put(app, protocol="llm", budget={"app": None, "caller": None}, limit=1_000_000)

@@ -124,7 +124,9 @@ class Load:
             return all(answered[model] >= CALLS_PER_STEP for model in MODELS)
 
         wait_until(
-            served, timeout=STEP_TIMEOUT, description=lambda: f"{server.host_id}: {self.calls()[-6:]}"
+            served,
+            timeout=STEP_TIMEOUT,
+            description=lambda: f"{server.host_id}: {self.calls()[-6:]}",
         )
 
 
@@ -138,7 +140,9 @@ def verify(load: Load) -> str:
     assert not unexpected, f"{len(unexpected)} calls failed: {unexpected[:5]}, logged: {errors[:5]}"
 
     ids = {call["id"] for call in calls}
-    wait_until(lambda: ids <= {one["request_id"] for one in load.logged()}, description="the access log")
+    wait_until(
+        lambda: ids <= {one["request_id"] for one in load.logged()}, description="the access log"
+    )
     logged = {one["request_id"]: one for one in load.logged()}
     # All calls are alike, so this is also the usage of streams that did not ask for it.
     (usage,) = {tuple(call["usage"]) for call in calls if call["usage"]}

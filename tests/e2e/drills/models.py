@@ -87,7 +87,9 @@ def draw(beside: Beside) -> str:
         answer = connection.getresponse()
         assert answer.status == 200, answer.read()
         answer.read()
-    wait_until(lambda: counted(cluster, token).total() == CALLS, description="all calls in the metrics")
+    wait_until(
+        lambda: counted(cluster, token).total() == CALLS, description="all calls in the metrics"
+    )
     found = counted(cluster, token)
     app.close()
     assert found == Counter(one.one("x-smartgw-deployment") for one in app.requests if one.body)

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from smartgw.cli.client import ApiEndpoint, send_api_request, response_body
+from smartgw.cli.client import ApiEndpoint, response_body, send_api_request
 from smartgw.cli.errors import CommandError
 from smartgw.commands.demo.faults import FAULTS, RunningDemo
 from smartgw.commands.demo.main import DOMAIN
@@ -60,7 +60,9 @@ def listed(facts: Mapping[str, Any], fault: str) -> list[list[dict[str, Any]]]:
     for cluster in facts["clusters"]:
         endpoint = ApiEndpoint(cluster["internal"], facts["tokens"]["service"], timeout=2.0)
         with suppress(CommandError):
-            problems = response_body(send_api_request(endpoint, "GET", "/api/v3/problems"))["problems"]
+            problems = response_body(send_api_request(endpoint, "GET", "/api/v3/problems"))[
+                "problems"
+            ]
             present = [one for one in problems if one["resolved_at"] is None]
             found.append([one for one in present if one["id"] not in AMBIENT - {fault}])
     return found
@@ -70,7 +72,11 @@ def has_own_domain(facts: Mapping[str, Any]) -> bool:
     """Return whether the demo serves its custom domain."""
     endpoint = ApiEndpoint(facts["clusters"][0]["internal"], facts["tokens"]["service"])
     with suppress(CommandError):
-        return bool(response_body(send_api_request(endpoint, "GET", f"/api/v3/apps/shop/domains/{DOMAIN}"))["served"])
+        return bool(
+            response_body(send_api_request(endpoint, "GET", f"/api/v3/apps/shop/domains/{DOMAIN}"))[
+                "served"
+            ]
+        )
     return False
 
 

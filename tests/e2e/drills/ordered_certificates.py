@@ -20,7 +20,7 @@ import dns.query
 import nats
 import pytest
 
-from smartgw.base.vault import Encryptor
+from smartgw.base.encryption import Encryptor
 from smartgw.commands import main
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw_certs.local import new_local_ca

@@ -12,7 +12,7 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException
 from typing import Final
 
-from smartgw.commands.demo.faults import RunningDemo, _replace_temporarily, _in_background
+from smartgw.commands.demo.faults import RunningDemo, _in_background, _replace_temporarily
 from smartgw.features.apps.records import app_key
 from smartgw.state import jetstream
 from smartgw_hosts.protocol.identity import Identity

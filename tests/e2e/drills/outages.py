@@ -61,7 +61,9 @@ class SteppedGateway(Gateway):
         with clock.open("r+b") as file:
             file.write(struct.pack("q", seconds))
         if self.running:
-            wait_until(lambda: abs(self._clock_offset() - seconds) < 60, description="the clock to step")
+            wait_until(
+                lambda: abs(self._clock_offset() - seconds) < 60, description="the clock to step"
+            )
 
     def _clock_offset(self) -> float:
         reported = json.loads(self.internal("/api/v3/status")[1])["time"]
@@ -110,7 +112,9 @@ class Trial:
         for host in self.hosts:
             host.publish(MessageKind.ANNOUNCE)
         # Silence only counts once the gateway has reconnected.
-        wait_until(lambda: self.metric("smartgw_nats_connected") == 1, description="the bus to be back")
+        wait_until(
+            lambda: self.metric("smartgw_nats_connected") == 1, description="the bus to be back"
+        )
 
     def lost(self) -> list[str]:
         """Return the hosts that were unhealthy at any time since the load started."""

@@ -138,7 +138,8 @@ def _kill_and_bring_back(clusters: Federation, host: Host, seconds: float) -> tu
     # A successful read proves little, because other clusters serve reads until the owner's host is
     # verified again.
     wait_until(
-        lambda: gateway.request(host.hostname, "/back").header("x-host-of") == OWNER, description="the owner back"
+        lambda: gateway.request(host.hostname, "/back").header("x-host-of") == OWNER,
+        description="the owner back",
     )
     return killed, time.monotonic()
 

@@ -26,7 +26,7 @@ from typing import Any
 from smartgw.base.os.exhaustion import exhausted
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Valkey
 
 FIRST, PORTS = 61_000, 64

@@ -24,7 +24,9 @@ PATH = "/api/v3/apps/none"
 
 def medians(port: int, rounds: int) -> dict[str, float]:
     """Return the median rejection time in seconds for each kind of credential."""
-    kinds = {kind: fields for kind, fields in issuing.forged_credentials().items() if len(fields) < 2}
+    kinds = {
+        kind: fields for kind, fields in issuing.forged_credentials().items() if len(fields) < 2
+    }
     taken: dict[str, list[float]] = {kind: [] for kind in kinds}
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     for _ in range(rounds):

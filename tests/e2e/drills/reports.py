@@ -128,7 +128,9 @@ def sticky(beside: Beside) -> tuple[object, object]:
         done = beside.smartgw("apps", "set", "live", "--sticky", "cookie")
         if done.returncode:
             return done.stderr.strip().rpartition("\n")[2], "sticky callers"
-        wait_until(lambda: ask(beside, "/")[1]["Set-Cookie"], description="a cookie that names the host")
+        wait_until(
+            lambda: ask(beside, "/")[1]["Set-Cookie"], description="a cookie that names the host"
+        )
         callers = [_names_met(beside) for _ in range(20)]
         beside.smartgw("apps", "set", "live", "--sticky", "off")
     return (max(map(len, callers)), len(set.union(*callers))), (1, 2)

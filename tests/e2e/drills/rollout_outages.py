@@ -15,7 +15,7 @@ import nats
 
 from smartgw.app import load_kinds
 from smartgw.features.rollouts.records import HEAD_PIECE, piece_key, rollout_in
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import decode
 from tests.support.gateway import Cluster, Gateway, Publisher, wait_until
 from tests.support.rollout_gateways import (

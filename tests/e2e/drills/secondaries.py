@@ -24,7 +24,7 @@ import dns.rrset
 
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import A, Catalog, LookupStep
-from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, MatchKind, Match, Zone
+from smartgw_dns.zones.zone import ASTERISK, DNAME, NS, Match, MatchKind, Zone
 from tests.support.cases.dns import records
 from tests.support.dns import oracle as dns_oracle
 from tests.support.dns.oracle import Generated
@@ -224,7 +224,9 @@ def _is_odd(place: Match) -> bool:
 
 def _is_starred(steps: Sequence[LookupStep]) -> bool:
     """Whether the wildcard `*.z` answers for the very name `*.a.z`. Knot 3.2 omits that proof."""
-    return any(one.place.fit is MatchKind.WILDCARD and one.name.startswith(ASTERISK) for one in steps)
+    return any(
+        one.place.fit is MatchKind.WILDCARD and one.name.startswith(ASTERISK) for one in steps
+    )
 
 
 def _loops(catalog: Catalog, name: str, rdtype: str) -> bool:

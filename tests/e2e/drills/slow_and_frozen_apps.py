@@ -24,7 +24,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, DEFAULT_TIMEOUTS, Cluster, Gateway, Sidecar, wait_until
+from tests.support.gateway import (
+    BASE_DOMAIN,
+    DEFAULT_TIMEOUTS,
+    Cluster,
+    Gateway,
+    Sidecar,
+    wait_until,
+)
 from tests.support.servers import Server
 from tests.support.upstreams import Connection, Request, Upstream, each
 

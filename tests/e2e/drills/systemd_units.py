@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Sidecar
-from tests.support.generations import Successor, signal_and_wait, exit_code, restore
+from tests.support.generations import Successor, exit_code, restore, signal_and_wait
 from tests.support.paths import REPO
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET

@@ -128,10 +128,14 @@ def node() -> tuple[str, bool]:
             }
             with subprocess.Popen(["node", "-e", example], env={**os.environ, **told}) as process:
                 try:
-                    wait_until(lambda: gateway.request(hostname).status == 200, description="node to serve")
+                    wait_until(
+                        lambda: gateway.request(hostname).status == 200, description="node to serve"
+                    )
                     began = time.monotonic()
                     asyncio.run(_leave(gateway.port, hostname, "/endless", CLIENTS_OF_NODE))
-                    wait_until(lambda: gateway.request(hostname).status == 200, description="a free stream")
+                    wait_until(
+                        lambda: gateway.request(hostname).status == 200, description="a free stream"
+                    )
                     same = opened(gateway, host_id, began) == (1, 0)
                 finally:
                     process.kill()

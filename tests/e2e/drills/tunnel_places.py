@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from tests.e2e.drills.tunnels import CLIENTS, App, Load
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import signal_and_wait
-from tests.support.raw_http import RawResponse, InvalidResponse, Downstream
+from tests.support.raw_http import Downstream, InvalidResponse, RawResponse
 from tests.support.servers import Nats, Server, free_port
 from tests.support.state_stores import BUCKET
 from tests.support.tunnel_hosts import DialingHost

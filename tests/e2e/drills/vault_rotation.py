@@ -19,7 +19,12 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
-from tests.support.generations import FAST_SHUTDOWN, Successor, clean_up_gateways, gateway_with_handover
+from tests.support.generations import (
+    FAST_SHUTDOWN,
+    Successor,
+    clean_up_gateways,
+    gateway_with_handover,
+)
 from tests.support.raw_http import InvalidResponse
 from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream

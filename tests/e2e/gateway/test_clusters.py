@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.ownership.clusters import parse
-from tests.support.cluster_lists import config, cluster_list_entry
+from tests.support.cluster_lists import cluster_list_entry, config
 from tests.support.directory_server import list_text
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
 from tests.support.servers import Nats
@@ -71,7 +71,11 @@ def test_a_gateway_is_a_validator_for_others(clusters: list[Cluster], tmp_path: 
     assert degraded(follower) == degraded(origin) == []
     _, known = told(follower, "/api/v3/discovery/owner?app=shop")
     assert (known["owner"], known["mode"]) == (parse(path.read_bytes()).owner("shop"), "fresh")
-    path.write_bytes(list_text(cluster_list_entry("c1", 1), cluster_list_entry("c2", 2), cluster_list_entry("c3", 3)))
+    path.write_bytes(
+        list_text(
+            cluster_list_entry("c1", 1), cluster_list_entry("c2", 2), cluster_list_entry("c3", 3)
+        )
+    )
     wait_until(lambda: voters(follower) == ["c1", "c2", "c3"])
     # From here on, the two gateways can only get the list from each other.
     second = clusters[1].gateway(
@@ -100,7 +104,9 @@ def test_a_gateway_without_its_directory_serves(clusters: list[Cluster], tmp_pat
     assert gateway.request(host.hostname).status == 200
     assert told(gateway)[0] == 503
     assert "No such file" in degraded(gateway)[0]
-    path.write_bytes(list_text(cluster_list_entry("c1", 1), cluster_list_entry("c2", 2, state="gone")))
+    path.write_bytes(
+        list_text(cluster_list_entry("c1", 1), cluster_list_entry("c2", 2, state="gone"))
+    )
     wait_until(lambda: degraded(gateway) == [])
     assert told(gateway, "/api/v3/status")[1]["peers"]["epoch"] == told(gateway)[1]["epoch"]
     assert gateway.request(host.hostname).status == 200
@@ -109,7 +115,9 @@ def test_a_gateway_without_its_directory_serves(clusters: list[Cluster], tmp_pat
 def test_a_gateway_that_is_not_listed_is_told(clusters: list[Cluster], tmp_path: Path) -> None:
     """4.5: a key missing from the directory is reported, because peers will reject forwards."""
     path = tmp_path / "clusters.json"
-    path.write_bytes(list_text(cluster_list_entry("c1", 1, keys=[identity_of("other").public_key.text])))
+    path.write_bytes(
+        list_text(cluster_list_entry("c1", 1, keys=[identity_of("other").public_key.text]))
+    )
     gateway = clusters[0].gateway(config(tmp_path, "c1", file=str(path)))
     (line,) = degraded(gateway)
     assert f"does not list our key, {identity_of('c1').public_key.text}" in line

@@ -101,7 +101,9 @@ async def test_the_page_shows_what_is_wrong(
             gateway.config.write_text(text)
             gateway.kill()
             stale = "document.querySelector('.stale')?.innerText"
-            assert "not responding" in await page.wait_for(f"{stale}?.endsWith('s ago.') && {stale}")
+            assert "not responding" in await page.wait_for(
+                f"{stale}?.endsWith('s ago.') && {stale}"
+            )
             gateway.start()
             await page.wait_for(f"{HEADING} == 'No problems.'")
             assert await page.evaluate(stale) is None
@@ -129,7 +131,9 @@ async def test_everybody_can_use_the_page(
             await page.command("Emulation.setEmulatedMedia", features=preferred)
             for view in (*VIEWS, *details):
                 await page.evaluate(f"location.hash = {view!r}")
-                await page.wait_for("!document.querySelector('main').innerText.includes('Loading.')")
+                await page.wait_for(
+                    "!document.querySelector('main').innerText.includes('Loading.')"
+                )
                 found = "axe.run().then(found => found.violations.map(one => one.id))"
                 assert await page.evaluate(found) == [], (scheme, view)
                 assert await page.evaluate("document.documentElement.scrollWidth") == 360, view
@@ -230,7 +234,9 @@ async def test_more_windows_than_the_browser_has_connections(
             gateway.config.write_text(f"{gateway.config.read_text()}\n[nonsense]\n")
             gateway.signal(signal.SIGHUP)
             for page in pages:
-                await page.wait_for(f"{MAIN}.innerText.includes('nonsense: is not a known setting')")
+                await page.wait_for(
+                    f"{MAIN}.innerText.includes('nonsense: is not a known setting')"
+                )
                 await page.command("Page.navigate", url="about:blank")
 
 

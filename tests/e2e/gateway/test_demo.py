@@ -134,7 +134,9 @@ def test_its_apps_can_be_suspended_and_stay_so(tmp_path: Path) -> None:
         return output
 
     def status(facts: dict[str, Any]) -> int:
-        wait_until(lambda: demo_request(facts, "/echo")[0] != 200, description="the suspension to apply")
+        wait_until(
+            lambda: demo_request(facts, "/echo")[0] != 200, description="the suspension to apply"
+        )
         return demo_request(facts, "/echo")[0]
 
     for again in (False, True):
@@ -189,7 +191,9 @@ def test_echo_tells_the_request_as_it_came(demo: Demo) -> None:
 
 def test_the_counter_is_kept_per_cluster(demo: Demo) -> None:
     """12.3: `POST /counter` adds one and returns the count, whichever host serves it."""
-    counts = [json.loads(demo_request(demo.manifest(), "/counter", "POST")[1])["count"] for _ in range(20)]
+    counts = [
+        json.loads(demo_request(demo.manifest(), "/counter", "POST")[1])["count"] for _ in range(20)
+    ]
     assert counts == list(range(counts[0], counts[0] + 20))
 
 

@@ -134,7 +134,10 @@ def test_enroll_doubts_a_cluster(demo: Demo, cluster: str, warning: str, tmp_pat
 def test_one_counter_whoever_is_asked(demo: Demo) -> None:
     """4.2, 12.3: every gateway forwards to the owner cluster, so all see the same counter."""
     facts = demo.manifest()
-    counts = [json.loads(demo_request(facts, "/counter", "POST", cluster_index=n % 3)[1])["count"] for n in range(9)]
+    counts = [
+        json.loads(demo_request(facts, "/counter", "POST", cluster_index=n % 3)[1])["count"]
+        for n in range(9)
+    ]
     assert counts == list(range(counts[0], counts[0] + 9))
     for place in range(3):
         status, body, fields = demo_request_with_headers(facts, "/echo", cluster_index=place)

@@ -13,7 +13,7 @@ import pytest
 
 from smartgw_hosts.ownership.clusters import epoch, owner
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import Upstream, serve
@@ -126,7 +126,9 @@ def two(started: Two) -> Two:
     """Reset the clusters so that the c1 host and all gateways but `stale` know the owner."""
     started.tell("stale", BEFORE)
     wait_until(partial(knows, started.stale, BEFORE), description="the stale list to load")
-    wait_until(lambda: started.hosts["c1"].write().status == 421, description="the host has the list")
+    wait_until(
+        lambda: started.hosts["c1"].write().status == 421, description="the host has the list"
+    )
     started.done()
     return started
 

@@ -16,7 +16,7 @@ from smartgw.features.hosts.tokens import read_join
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import PublicKey
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
-from tests.support.generations import Successor, signal_and_wait, exit_code, gateway_with_handover
+from tests.support.generations import Successor, exit_code, gateway_with_handover, signal_and_wait
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import Nats, free_port
 from tests.support.state_stores import BUCKET
@@ -101,7 +101,9 @@ def test_a_key_rotation_loses_no_request(
         return host
 
     def wait_for(*apps: str) -> None:
-        wait_until(lambda: all(gateway.request(f"{one}.{BASE_DOMAIN}").status == 200 for one in apps))
+        wait_until(
+            lambda: all(gateway.request(f"{one}.{BASE_DOMAIN}").status == 200 for one in apps)
+        )
 
     with ExitStack() as stack:
         nats = stack.enter_context(Nats(jetstream=True))

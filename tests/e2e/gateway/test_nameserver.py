@@ -17,7 +17,13 @@ from smartgw_dns.zones.zone import Zone
 from smartgw_dns.zones.zone_storage import pack
 from tests.support.dns.zones import wire, zone
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import FAST_SHUTDOWN, Successor, signal_and_wait, exit_code, gateway_with_handover
+from tests.support.generations import (
+    FAST_SHUTDOWN,
+    Successor,
+    exit_code,
+    gateway_with_handover,
+    signal_and_wait,
+)
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.state_stores import delete, put
 

@@ -77,7 +77,7 @@ _TO_A_WORKER = """
 from smartgw.base.build import native; assert native.install()
 from smartgw.proxy.auth.api_keys import ApiKey
 
-from smartgw.features.apps.terms import read_terms
+from smartgw.features.apps.access_policy import read_terms
 from smartgw.proxy.worker.channel import Frames, encode
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.routing.policy import AppPolicy

@@ -100,7 +100,9 @@ def test_a_partitioned_server_fails_no_request(installation: Installation) -> No
 
     cluster.heartbeating.discard(host)
     installation.nats.heal()
-    wait_until(lambda: not nats_status(gateway)["degraded"], description=lambda: nats_status(gateway))
+    wait_until(
+        lambda: not nats_status(gateway)["degraded"], description=lambda: nats_status(gateway)
+    )
     wait_until(lambda: gateway.reason(host.host_id) == "lease_expired")
     wait_until(lambda: "heartbeats_missing" not in gateway.problems())
     wait_until(lambda: not degraded_servers(gateway))

@@ -217,6 +217,9 @@ def test_the_owners_cluster_decides(tmp_path: Path) -> None:
         two.wires["c2"].set("refuse")
         for fields in ([cookie], []):
             instead = two.ask("c1", app, fields=fields)
-            assert (instead.header("x-failover-cluster"), instead.header_values("set-cookie")) == ("c1", [])
+            assert (instead.header("x-failover-cluster"), instead.header_values("set-cookie")) == (
+                "c1",
+                [],
+            )
         two.heal()
         assert two.ask("c1", app, fields=[cookie]).body == first.body

@@ -69,7 +69,9 @@ def test_hosts_find_every_gateway_across_restarts(pair: Cluster) -> None:
         first.spawn()
         host.spawn()
         wait_for_service(first, host.hostname)
-        wait_until(lambda: f"no tunnel to {url_of(second)}" in host.log(), description="the warning")
+        wait_until(
+            lambda: f"no tunnel to {url_of(second)}" in host.log(), description="the warning"
+        )
         second.spawn()
         wait_for_service(second, host.hostname)
 

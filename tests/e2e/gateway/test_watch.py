@@ -7,7 +7,7 @@ from pathlib import Path
 
 from smartgw.commands.main import main
 from smartgw_hosts.ownership.clusters import owner
-from tests.support.cluster_lists import config, cluster_list_entry
+from tests.support.cluster_lists import cluster_list_entry, config
 from tests.support.directory_server import list_text
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover

@@ -115,7 +115,9 @@ def test_an_app_of_a_framework(cluster: Cluster, tmp_path: Path, text: str) -> N
         )
         host, port = gateway.public
         found = asyncio.run(exercise_app(f"http://{host}:{port}", f"{name}.{BASE_DOMAIN}", name))
-        assert found == {**EXPECTED_APP_RESULTS, "limit": found["limit"]}, (tmp_path / "log").read_text()
+        assert found == {**EXPECTED_APP_RESULTS, "limit": found["limit"]}, (
+            tmp_path / "log"
+        ).read_text()
         server.terminate()
         assert server.wait(30) is not None
         wait_until(lambda: gateway.reason(host_id) == "left")

@@ -18,7 +18,13 @@ from smartgw.features.metering.data.salts import with_salt
 from smartgw_certs.local import new_local_ca
 from smartgw_hosts.http.heads import parse_request
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.sidecar.provider import RELOAD_SECONDS, HeaderFile, Provider, blank_out, parse_header_file
+from smartgw_hosts.sidecar.provider import (
+    RELOAD_SECONDS,
+    HeaderFile,
+    Provider,
+    blank_out,
+    parse_header_file,
+)
 from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS
 from tests.support.budget_gateway import CHAT, BudgetGateway, model
 from tests.support.gateway import BASE_DOMAIN, seed_file, wait_until

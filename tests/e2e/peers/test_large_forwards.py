@@ -50,7 +50,10 @@ def test_a_large_body_down_with_a_stalled_reader(clusters: Federation, host: Hos
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
         download(entry, host, 32 * MIB, 0.3)
-    assert settled_growth(lambda: download(entry, host, LARGE_BODY_BYTES, 1.0), entry, owner) < MAX_GROWTH_MIB
+    assert (
+        settled_growth(lambda: download(entry, host, LARGE_BODY_BYTES, 1.0), entry, owner)
+        < MAX_GROWTH_MIB
+    )
 
 
 def test_a_large_body_up_with_a_stalled_host(
@@ -60,7 +63,9 @@ def test_a_large_body_up_with_a_stalled_host(
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
         upload_to_stalled_host(entry, host, 32 * MIB, hold, 0.3)
-    growth = settled_growth(lambda: upload_to_stalled_host(entry, host, LARGE_BODY_BYTES, hold, 1.0), entry, owner)
+    growth = settled_growth(
+        lambda: upload_to_stalled_host(entry, host, LARGE_BODY_BYTES, hold, 1.0), entry, owner
+    )
     assert growth < MAX_GROWTH_MIB
     time.sleep(0.1)
     assert clusters.metric("c2", "smartgw_requests_in_flight") == 0

@@ -20,7 +20,7 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, Host, wait_until
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE, free_port
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, each
@@ -70,7 +70,9 @@ def test_the_owner_serves_and_its_host_is_told_the_client(clusters: Federation, 
     host = clusters.host("c2", app)
     raw_target = "/a%2Fb%27c%3Bd/%2520?x=%21&y=a+b&"
     for kind in ("GET", "DELETE", "OPTIONS", "PROPFIND"):
-        answer = clusters.gateways["c1"].request(host.hostname, raw_target, kind, "X-A: 1", "X-A: 2")
+        answer = clusters.gateways["c1"].request(
+            host.hostname, raw_target, kind, "X-A: 1", "X-A: 2"
+        )
         fields = told(answer)
         assert fields["x-forwarded-for"] == "127.0.0.1"
         assert fields["x-forwarded-proto"] == "http"
@@ -264,10 +266,12 @@ def test_websockets_pass(clusters: Federation, app: str) -> None:
             client.send(b"a" * size)
             assert client.read_exactly(size) == b"A" * size
     wait_until(
-        lambda: clusters.metric("c1", "smartgw_upgraded_connections") == 0, description="the relay's end"
+        lambda: clusters.metric("c1", "smartgw_upgraded_connections") == 0,
+        description="the relay's end",
     )
     wait_until(
-        lambda: clusters.metric("c2", "smartgw_upgraded_connections") == 0, description="the relay's end"
+        lambda: clusters.metric("c2", "smartgw_upgraded_connections") == 0,
+        description="the relay's end",
     )
     host.stop()
 
@@ -391,7 +395,9 @@ def test_tls_with_another_key_is_told_nothing(clusters: Federation, app: str, wh
     impostor = Impostor(OK % (0, b""), peer_tls.peer_server_context(key, "c2"))
     clusters.follow(changed={"c2": {"gateways": [f"https://127.0.0.1:{impostor.port}"]}})
     try:
-        answer = clusters.gateways["c1"].request(clusters.hostname(app), "/secret", "POST", body=b"x")
+        answer = clusters.gateways["c1"].request(
+            clusters.hostname(app), "/secret", "POST", body=b"x"
+        )
         assert answer.status in (502, 503, 504)
     finally:
         clusters.follow()

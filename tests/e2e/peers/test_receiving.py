@@ -28,7 +28,7 @@ from smartgw.routing.clusters.peer_hello import hello
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.raw_peer import ASKED, Forwarder, cluster_key, entry, write_list
 from tests.support.servers import free_port
 

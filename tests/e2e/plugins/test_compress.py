@@ -112,7 +112,10 @@ def test_a_client_that_wants_none(ask: Callable[..., RawResponse]) -> None:
 def test_head_and_revalidation(ask: Callable[..., RawResponse]) -> None:
     """RFC 9110 9.3.2, 15.4.5: HEAD has the same headers as GET, and a 304 has the client's ETag."""
     answer = ask("text.html", BROWSER, method="HEAD")
-    assert (answer.header("content-encoding"), answer.header("etag")) == ("zstd", 'W/"a-smartgw-zstd"')
+    assert (answer.header("content-encoding"), answer.header("etag")) == (
+        "zstd",
+        'W/"a-smartgw-zstd"',
+    )
     assert not answer.header_values("content-length")
     for etag in ('W/"a-smartgw-zstd"', '"a"'):
         answer = ask("text.html", BROWSER, f"If-None-Match: {etag}")
@@ -143,7 +146,9 @@ def test_the_app_gets_its_own_etags_back(
 def test_http2_gets_the_same(plugged: PluginGateway, host: Host) -> None:
     """3.12: plugins work the same for every HTTP version."""
     with Http2Client(plugged.gateway, host.hostname) as client:
-        answer = client.read_response(client.request("/text.html", "GET", ("accept-encoding", "br")))
+        answer = client.read_response(
+            client.request("/text.html", "GET", ("accept-encoding", "br"))
+        )
         assert (answer.status, answer.header("content-encoding")) == (200, "br")
         assert brotli.decompress(bytes(answer.body)) == TEXT
 

@@ -151,7 +151,10 @@ def test_errors_are_never_cacheable(plugged: PluginGateway) -> None:
         ("/no-route", (404, "no-store", "", "", "1")),
     ):
         answer = get(plugged, host, path)
-        assert (answer.status, *map(answer.header, map(str.lower, (*caching, "X-Listed")))) == expected
+        assert (
+            answer.status,
+            *map(answer.header, map(str.lower, (*caching, "X-Listed"))),
+        ) == expected
 
 
 def test_strip_path_sends_the_prefix(plugged: PluginGateway) -> None:

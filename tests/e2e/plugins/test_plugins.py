@@ -38,7 +38,9 @@ def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]
         yield plugged
 
 
-def ask(plugged: PluginGateway, host: Host, path: str = "/", *fields: str, **more: Any) -> RawResponse:
+def ask(
+    plugged: PluginGateway, host: Host, path: str = "/", *fields: str, **more: Any
+) -> RawResponse:
     """Send a request to the host's app."""
     return plugged.gateway.request(host.hostname, path, more.pop("method", "GET"), *fields, **more)
 
@@ -280,7 +282,9 @@ def test_a_login_service_decides(plugged: PluginGateway, service: Upstream) -> N
 
 
 @pytest.mark.parametrize("path", ["/open/../admin", "/open/%2e%2E/a", "/a%5c..%5cb", "/..;a/b"])
-def test_a_service_judges_no_ambiguous_path(plugged: PluginGateway, service: Upstream, path: str) -> None:
+def test_a_service_judges_no_ambiguous_path(
+    plugged: PluginGateway, service: Upstream, path: str
+) -> None:
     """15.7: the service might allow everything under /open while the app resolves a
     different path.
     """

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.proxy.plugins.python.circuit import MAX_FAILURES, CIRCUIT_SECONDS, Circuit
+from smartgw.proxy.plugins.python.circuit import CIRCUIT_SECONDS, MAX_FAILURES, Circuit
 from tests.support.gateway import wait_until
 from tests.support.paths import REPO
 from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
@@ -49,7 +49,9 @@ def test_the_template(plugged: PluginGateway) -> None:
     host = plugged.app([python("template", settings={"key": "k"}), {"compress": {}}])
     answer = plugged.gateway.request(host.hostname, "/item/7?a", "GET")
     assert (answer.status, answer.body) == (403, b"The key is missing.\n")
-    answer = plugged.gateway.request(host.hostname, "/item/7?a", "POST", "X-Key: k", body=b"x" * 90_000)
+    answer = plugged.gateway.request(
+        host.hostname, "/item/7?a", "POST", "X-Key: k", body=b"x" * 90_000
+    )
     told = json.loads(answer.body)
     fields = {name.lower(): value for name, value in told["headers"]}
     assert told["body"] == 90_000
@@ -249,7 +251,9 @@ def test_many_requests_at_once(plugged: PluginGateway) -> None:
 def test_the_circuit() -> None:
     """15.14: after five failures in 10 s, the plugin is not called for 10 s."""
     circuit = Circuit()
-    assert [circuit.record_failure(11.0 * n) for n in range(MAX_FAILURES + 2)] == [False] * (MAX_FAILURES + 2)
+    assert [circuit.record_failure(11.0 * n) for n in range(MAX_FAILURES + 2)] == [False] * (
+        MAX_FAILURES + 2
+    )
     assert [circuit.record_failure(99.0 + n) for n in range(MAX_FAILURES)] == [False] * 4 + [True]
     assert circuit.is_open(103.0 + CIRCUIT_SECONDS - 0.1)
     assert not circuit.is_open(103.0 + CIRCUIT_SECONDS)
@@ -258,7 +262,9 @@ def test_the_circuit() -> None:
 @pytest.mark.expected_traceback("KeyError: 'a'")
 def test_errors_at_one_app_close_no_other(plugged: PluginGateway) -> None:
     """15.14: both apps use the same plugin file, but the settings of one app make it raise."""
-    (plugged.plugin_dir / "shared.py").write_text("def before_request(request): request.settings['a']")
+    (plugged.plugin_dir / "shared.py").write_text(
+        "def before_request(request): request.settings['a']"
+    )
     bad, good = (
         plugged.app([{"python": {"file": "shared.py", "settings": settings}}])
         for settings in ({}, {"a": 1})

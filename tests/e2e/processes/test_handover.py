@@ -19,7 +19,15 @@ from smartgw.control.readiness import ReadinessTracker
 from smartgw_hosts import keyfile
 from tests.e2e.drills.handover import drill, parse
 from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
-from tests.support.generations import FAST_SHUTDOWN, Successor, clean_up_gateways, signal_and_wait, exit_code, gateway_with_handover, workers
+from tests.support.generations import (
+    FAST_SHUTDOWN,
+    Successor,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+    signal_and_wait,
+    workers,
+)
 from tests.support.servers import PATIENCE, free_port
 
 

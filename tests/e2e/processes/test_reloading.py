@@ -10,7 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import SocketActivatedGateway, clean_up_gateways, signal_and_wait, status
+from tests.support.generations import (
+    SocketActivatedGateway,
+    clean_up_gateways,
+    signal_and_wait,
+    status,
+)
 
 
 @pytest.fixture(scope="module")

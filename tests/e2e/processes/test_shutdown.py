@@ -19,7 +19,14 @@ from smartgw.commands.status import apps_table, fetch_status, gateway_details
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.transport.websocket import GOING_AWAY
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
-from tests.support.generations import FAST_SHUTDOWN, clean_up_gateways, drain, signal_and_wait, exit_code, status
+from tests.support.generations import (
+    FAST_SHUTDOWN,
+    clean_up_gateways,
+    drain,
+    exit_code,
+    signal_and_wait,
+    status,
+)
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, accept, each, serve

@@ -23,7 +23,13 @@ from smartgw.routing.tunnels import RECONNECT_SECONDS
 from smartgw_hosts.tunnel.dial import GatewayDialer
 from tests.support.crashing_gateway import NEW_STEPS, OLD_STEPS
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.generations import Successor, clean_up_gateways, signal_and_wait, exit_code, gateway_with_handover
+from tests.support.generations import (
+    Successor,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+    signal_and_wait,
+)
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.tunnel_hosts import DialingHost, tunneled

@@ -13,7 +13,16 @@ import pytest
 
 from tests.e2e.drills.clients import Many, addresses
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
-from tests.support.generations import children, clean_up_gateways, drain, signal_and_wait, wait_for_exit, metric, status, workers
+from tests.support.generations import (
+    children,
+    clean_up_gateways,
+    drain,
+    metric,
+    signal_and_wait,
+    status,
+    wait_for_exit,
+    workers,
+)
 from tests.support.servers import alive, command
 
 TWO: Config = {"processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 2.0}}

@@ -533,7 +533,9 @@ def test_an_app_joins_the_demo_as_printed(demo: Demo) -> None:
     assert "# Hosts" in demo.type(ask)[1]
     assert re.search(r"^mine +healthy .*verified", demo.type(status)[1], re.MULTILINE)
     os.killpg(sidecar.pid, signal.SIGTERM)
-    wait_until(lambda: "no_upstream" in demo.type(ask)[1], description="503 after the sidecar has left")
+    wait_until(
+        lambda: "no_upstream" in demo.type(ask)[1], description="503 after the sidecar has left"
+    )
 
 
 def test_an_app_of_fastapi_joins_the_demo_as_printed(demo: Demo) -> None:

@@ -48,7 +48,9 @@ def half(request: pytest.FixtureRequest, cluster: Cluster, gateway: Gateway) -> 
         without = Sidecar(cluster, ids[1], [app], free_port(), raw=request.param)
         try:
             without.spawn()
-            wait_until(lambda: gateway.state(without.host_id) == "unhealthy", description="it is known")
+            wait_until(
+                lambda: gateway.state(without.host_id) == "unhealthy", description="it is known"
+            )
             yield without
         finally:
             without.stop()
@@ -64,12 +66,16 @@ def test_a_host_without_its_app_gets_no_traffic(gateway: Gateway, half: Sidecar)
     assert statuses(gateway, hostname, 100) == {200: 100}
     app = Upstream(serve, port=half.to_port)
     wait_until(lambda: gateway.state(half.host_id) == "healthy", description="the app's return")
-    wait_until(lambda: gateway.request(hostname).status == 200 and app.requests, description="its traffic")
+    wait_until(
+        lambda: gateway.request(hostname).status == 200 and app.requests, description="its traffic"
+    )
     app.close()
     # A write sent on a connection that is already closing cannot be retried (3.7).
     wait_until(lambda: not is_connected_to(half.to_port), description="the end of its connections")
     assert statuses(gateway, hostname, 100, "POST") == {200: 100}
-    wait_until(lambda: gateway.reason(half.host_id) == "app_unreachable", description="the app's end")
+    wait_until(
+        lambda: gateway.reason(half.host_id) == "app_unreachable", description="the app's end"
+    )
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])

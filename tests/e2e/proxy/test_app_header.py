@@ -35,7 +35,9 @@ def test_named_by_the_gateway(shared: PolicyGateway, make_host: MakeHost, hostna
 def test_named_by_its_hostname(shared: PolicyGateway, make_host: MakeHost) -> None:
     """3.5, 4.8: when the label is the app id, no header is added and the client's is removed."""
     host = make_host(app=[APP, "other-app"])
-    assert shared.request(host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app").status == 200
+    assert (
+        shared.request(host.hostname.upper(), "/", "POST", "X-Smartgw-App: other-app").status == 200
+    )
     (request,) = host.upstream.requests
     assert request.all("x-smartgw-app") == []
     assert app_for_request(request.fields, host.apps) == APP

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from tests.support.api_keys import make_key
-from tests.support.budget_gateway import CHAT, BudgetGateway, remaining_budget, model, stream
+from tests.support.budget_gateway import CHAT, BudgetGateway, model, remaining_budget, stream
 from tests.support.gateway import Host, wait_until
-from tests.support.generations import FAST_SHUTDOWN, signal_and_wait, exit_code
+from tests.support.generations import FAST_SHUTDOWN, exit_code, signal_and_wait
 from tests.support.http2 import Http2Client
 from tests.support.raw_http import RawResponse
 from tests.support.servers import PATIENCE

@@ -108,6 +108,8 @@ def test_a_deployment_drops_out_that_no_cluster_serves(clusters: Federation) -> 
     gone, near = {"id": "gone", "app": "nobody", "weight": 1_000}, clusters.gateways["c1"]
     hostname = catalog(clusters, "halved", gone, FAR)
     for _ in range(30):
-        assert json.loads(near.request(hostname, CHAT, "POST", body=b"{}").body)["deployment"] == "far"
+        assert (
+            json.loads(near.request(hostname, CHAT, "POST", body=b"{}").body)["deployment"] == "far"
+        )
     refused = near.request(catalog(clusters, "empty", gone), CHAT, "POST", body=b"{}")
     assert (refused.status, json.loads(refused.body)["error"]["code"]) == (503, "no_capacity")

@@ -94,7 +94,8 @@ def test_nothing_stays(gateway: Gateway, make_host: MakeHost) -> None:
         ended.stop()
     # Pooled upstream connections are closed when their hosts stop.
     wait_until(
-        lambda: files(gateway) <= before + 2, description=lambda: f"{before} files, now {files(gateway)}"
+        lambda: files(gateway) <= before + 2,
+        description=lambda: f"{before} files, now {files(gateway)}",
     )
     calm = make_host()
     assert gateway.request(calm.hostname).status == 200

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.api.services import reason
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Connection, Script
 

@@ -195,7 +195,9 @@ def test_an_owner_whose_app_has_ended(three: Wired) -> None:
         gateway = three.gateways["c2"]
         for told in (False, True):
             if told:
-                wait_until(lambda: gateway.state(sidecar.host_id) == "unhealthy", description="the end")
+                wait_until(
+                    lambda: gateway.state(sidecar.host_id) == "unhealthy", description="the end"
+                )
                 assert gateway.reason(sidecar.host_id) == "app_unreachable"
                 wait_until(lambda: three.ask("c2", app, "/w", "POST").status == 503)
             for at in ("c1", "c2"):
@@ -207,7 +209,9 @@ def test_an_owner_whose_app_has_ended(three: Wired) -> None:
                 assert answer.status in ((503,) if told else (502, 503))
                 assert answer.header("x-smartgw-request-sent") == "none"
         upstream.listen()
-        wait_until(lambda: three.ask("c1", app).header("x-host-of") == "c2", description="the app's return")
+        wait_until(
+            lambda: three.ask("c1", app).header("x-host-of") == "c2", description="the app's return"
+        )
     assert arrived(others["c1"], "/w") == 0
     upstream.close()
 
@@ -275,7 +279,9 @@ def test_an_owner_without_a_host_is_named(three: Wired, at: str, method: str, ac
     assert answer.status == 503
     said = "cluster c2 owns this app and has no healthy host for it"
     assert said in answer.body.decode()
-    assert answer.header("proxy-status").endswith(f'error=destination_unavailable; details="{said}"')
+    assert answer.header("proxy-status").endswith(
+        f'error=destination_unavailable; details="{said}"'
+    )
 
 
 def test_an_owner_that_is_set_aside_is_not_said_to_have_no_host(three: Wired) -> None:

@@ -135,7 +135,9 @@ def test_failover_is_the_directorys_to_switch(three: Wired) -> None:
     app = three.app("c2")
     three.hosts_of(app)
     write_list(three.file, *(three.entry(one) for one in three.urls), failover=False)
-    wait_until(lambda: not three.followed(three.gateways["c1"])["failover"], description="failover off")
+    wait_until(
+        lambda: not three.followed(three.gateways["c1"])["failover"], description="failover off"
+    )
     three.wires["c2"].set("refuse")
     assert three.ask("c1", app).status == 502
 

@@ -170,7 +170,10 @@ def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -
         client.h2.send_headers(number, head, end_stream=True)
         client.h2.reset_stream(number, 8)
         client.flush()
-        assert client.read_response(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status == 404
+        assert (
+            client.read_response(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status
+            == 404
+        )
     assert len(host.upstream.requests) == 1
 
 
@@ -449,7 +452,10 @@ def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
         client.send(number, sent, end=False)
         client.receive_until(lambda: len(stream.body) == len(sent))
         assert bytes(stream.body) == sent
-        assert client.read_response(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status == 404
+        assert (
+            client.read_response(client.request("/", hostname=f"nobody.{BASE_DOMAIN}")).status
+            == 404
+        )
         client.h2.end_stream(number)
         client.flush()
         client.receive_until(lambda: stream.ended)

@@ -232,7 +232,9 @@ def test_streams_hold_back_only_themselves(gateway: Gateway, make_host: MakeHost
     with Http2Client(gateway, host.hostname, reads=False) as client:
         for _ in range(8):
             client.request("/endless")
-        client.receive_until(lambda: sum(len(one.body) for one in client.streams.values()) >= 65_535)
+        client.receive_until(
+            lambda: sum(len(one.body) for one in client.streams.values()) >= 65_535
+        )
         upload = client.request("/", "POST", end=False)
         while (size := min(client.h2.local_flow_control_window(upload), 16_384)) > 0:
             client.h2.send_data(upload, bytes(size))
@@ -347,7 +349,8 @@ def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeH
     """3.13: missing HTTP/2 support is detected before any request is sent."""
     host = make_host(serve, http2=True)
     assert (
-        gateway.request(host.hostname, "/", "POST", body=b"x").header("x-smartgw-request-sent") == "none"
+        gateway.request(host.hostname, "/", "POST", body=b"x").header("x-smartgw-request-sent")
+        == "none"
     )
     wait_until(lambda: "does not speak HTTP/2" in gateway.log())
     assert host.upstream.requests == []

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
-from tests.support.rate_limits import send_gets, rate_limit_values, statuses
+from tests.support.rate_limits import rate_limit_values, send_gets, statuses
 
 LIMIT = 12
 
@@ -43,7 +43,9 @@ def test_a_caller_is_charged_where_it_is_served(three: Federation) -> None:
         assert rate_limit_values(refused)[:2] == (LIMIT, 0)
         assert int(refused.header("retry-after")) <= 60
     # A different caller on the same gateways has its own window.
-    assert statuses(send_gets(three.gateways["c1"], hostname, "X-Forwarded-For: 192.0.2.2")) == [200]
+    assert statuses(send_gets(three.gateways["c1"], hostname, "X-Forwarded-For: 192.0.2.2")) == [
+        200
+    ]
 
 
 def test_clients_of_a_cluster_off_the_list_are_themselves(three: Federation) -> None:

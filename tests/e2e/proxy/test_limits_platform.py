@@ -10,7 +10,7 @@ import pytest
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service
 from tests.support.gateway import Cluster, wait_until
-from tests.support.rate_limits import send_gets, rate_limit_values, statuses
+from tests.support.rate_limits import rate_limit_values, send_gets, statuses
 from tests.support.servers import Nats
 
 # The two seconds of the contract, plus a margin for a busy machine.

@@ -14,7 +14,7 @@ from tests.support.concurrent_requests import send_concurrently
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import metric
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.rate_limits import send_gets, new_caller, rate_limit_values, statuses
+from tests.support.rate_limits import new_caller, rate_limit_values, send_gets, statuses
 from tests.support.relays import Relay
 from tests.support.servers import Valkey
 

@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import PATIENCE
 from tests.support.tunnel_hosts import DialingHost, tunneled
 from tests.support.upstreams import GUID, HANDSHAKE, Connection, Request, Script, each
@@ -208,7 +208,9 @@ def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None
         client.send(get(host.hostname, "/"))
         while not client.readable(0.05):
             upload.send(b"x")
-        assert_named(gateway, client.read_response(), "overloaded", "upstream.max_connections_per_host")
+        assert_named(
+            gateway, client.read_response(), "overloaded", "upstream.max_connections_per_host"
+        )
         assert counted(gateway, "delayed", "upstream.max_connections_per_host") == 1
 
 
@@ -218,7 +220,9 @@ def test_the_limit_of_an_address_is_named(cluster: Cluster) -> None:
         stack.callback(gateway.stop)
         for _ in range(4):
             client = stack.enter_context(Downstream(gateway.public, source="127.1.0.1"))
-        assert_named(gateway, client.read_response(), "overloaded", "limits.connections_per_address")
+        assert_named(
+            gateway, client.read_response(), "overloaded", "limits.connections_per_address"
+        )
 
 
 def test_the_limit_of_another_cluster_is_named(tmp_path: Path) -> None:

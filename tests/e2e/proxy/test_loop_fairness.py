@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.settings.core import TimeoutsConfig
-from smartgw.transport import turns
+from smartgw.transport import scheduling as turns
 from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import Bounds

@@ -69,7 +69,9 @@ def catalog(metered: BudgetGateway, host: Host, **record: Any) -> str:
     return app
 
 
-def post(metered: BudgetGateway, app: str, body: object, *lines: str, path: str = CHAT) -> RawResponse:
+def post(
+    metered: BudgetGateway, app: str, body: object, *lines: str, path: str = CHAT
+) -> RawResponse:
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
     return metered.gateway.request(f"{app}.{BASE_DOMAIN}", path, "POST", *lines, body=data)
 
@@ -141,7 +143,9 @@ def test_models_set_says_that_some_engines_share_their_cache(
     assert "cache_salt" not in capsys.readouterr().out
 
 
-def test_error_messages_give_the_reason_with_actual_values(metered: BudgetGateway, host: Host) -> None:
+def test_error_messages_give_the_reason_with_actual_values(
+    metered: BudgetGateway, host: Host
+) -> None:
     """14.19: the details must be in `message`, because the SDKs show nothing else."""
     app = catalog(metered, host, callers=["keys"], budget={"caller": 5_000})
     key = key_for(metered, app, "small")

@@ -277,7 +277,9 @@ def test_a_host_reads_a_body_as_the_gateway_did(
 ) -> None:
     body = b'{"model": "m", "user": "&model=other&max_tokens=99999&cache_salt=mine&"}'
     header = f"Content-Type: {content_type}"
-    assert models.gateway.request(models.catalog(app), CHAT, "POST", header, body=body).status == 200
+    assert (
+        models.gateway.request(models.catalog(app), CHAT, "POST", header, body=body).status == 200
+    )
     assert models.content_types == [b"application/json"]
 
 
@@ -495,7 +497,9 @@ def test_usage_counts_each_call_once(models: Models) -> None:
         return {app: found[app] for app in expected if app in found}
 
     # The peer answered the last call, so its earlier attempts are in the report by then.
-    wait_until(lambda: counted().keys() == expected.keys(), description="the usage of both clusters")
+    wait_until(
+        lambda: counted().keys() == expected.keys(), description="the usage of both clusters"
+    )
     assert counted() == expected
 
 

@@ -7,7 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.transport.downstream.proxy_protocol import ProxyHeader, InvalidProxyHeader, parse_proxy_header
+from smartgw.transport.downstream.proxy_protocol import (
+    InvalidProxyHeader,
+    ProxyHeader,
+    parse_proxy_header,
+)
 from tests.support.gateway import Cluster, Gateway, MakeHost
 
 SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"

@@ -14,7 +14,7 @@ from tests.support.api import issuer as issuing
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
 from tests.support.generations import metric
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.rate_limits import send_gets, new_caller, rate_limit_values, statuses
+from tests.support.rate_limits import new_caller, rate_limit_values, send_gets, statuses
 from tests.support.raw_http import RawResponse
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept, answering, each
 
@@ -94,7 +94,9 @@ def test_600_pass_and_the_next_is_told_how_long(place: Cluster, usual: Gateway) 
     caller = new_caller()
     answers = send_gets(usual, host.hostname, caller, count=600)
     assert statuses(answers) == [200] * 600
-    assert [rate_limit_values(answer)[:2] for answer in answers] == [(600, n) for n in range(599, -1, -1)]
+    assert [rate_limit_values(answer)[:2] for answer in answers] == [
+        (600, n) for n in range(599, -1, -1)
+    ]
     (refused,) = send_gets(usual, host.hostname, caller)
     assert refused.status == 429
     assert rate_limit_values(refused)[:2] == (600, 0)
@@ -211,7 +213,9 @@ def test_unknown_hostnames_share_one_window(short: Gateway) -> None:
     caller = new_caller()
     answers = [send_gets(short, f"no-{n}.{BASE_DOMAIN}", caller)[0] for n in range(8)]
     assert statuses(answers) == [404] * 6 + [429] * 2
-    assert [rate_limit_values(answer)[:2] for answer in answers[:6]] == [(6, n) for n in range(5, -1, -1)]
+    assert [rate_limit_values(answer)[:2] for answer in answers[:6]] == [
+        (6, n) for n in range(5, -1, -1)
+    ]
     assert "unknown hostnames" in json.loads(answers[6].body)["error"]["detail"]
     assert answers[6].header("retry-after")
 

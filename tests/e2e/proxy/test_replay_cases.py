@@ -330,7 +330,9 @@ def test_r24_final_answer_instead_of_100(gateway: Gateway, make_host: MakeHost) 
 
 def test_r24_unknown_expectation(gateway: Gateway, echo: Host) -> None:
     """R24: an unknown expectation gets a 417 (RFC 9110 10.1.1) and is not forwarded."""
-    assert gateway.request(echo.hostname, "/r24u", "POST", "Expect: 200-ok", body=b"x").status == 417
+    assert (
+        gateway.request(echo.hostname, "/r24u", "POST", "Expect: 200-ok", body=b"x").status == 417
+    )
     assert seen(echo, "/r24u") == []
 
 

@@ -158,7 +158,9 @@ def test_a_removed_host_gets_nothing_from_before(
         try:
             # Each host has 14 requests: 8 on a connection and 6 waiting for a connection.
             both = first.upstream.requests, second.upstream.requests
-            wait_until(lambda: [len(requests) for requests in both] == [8, 8], description=str(both))
+            wait_until(
+                lambda: [len(requests) for requests in both] == [8, 8], description=str(both)
+            )
             wait_until(lambda: in_flight(cramped) >= 28)
             cluster.unenroll(second)
             wait_until(lambda: cramped.state(second.host_id) == "unhealthy")

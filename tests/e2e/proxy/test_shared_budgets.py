@@ -57,7 +57,9 @@ def test_many_at_once_reserve_no_more_than_there_is(metered: BudgetGateway) -> N
         fitting = DAY // RESERVED
         refused = CALLS - fitting
         try:
-            wait_until(lambda: sum(made.done() for made in calls) >= refused, description="the refusals")
+            wait_until(
+                lambda: sum(made.done() for made in calls) >= refused, description="the refusals"
+            )
             assert len(host.upstream.requests) == fitting
         finally:
             gate.set()
@@ -82,7 +84,9 @@ def test_without_the_store(metered: BudgetGateway, valkey: Valkey) -> None:
     assert gateway.request(free.hostname).status == 200
     assert len(host.upstream.requests) == seen
     valkey.start()
-    wait_until(lambda: gateway.request(host.hostname, "/v1/models").status == 200, description="the store")
+    wait_until(
+        lambda: gateway.request(host.hostname, "/v1/models").status == 200, description="the store"
+    )
 
 
 def test_the_added_cap_fits_what_is_left_of_the_day(metered: BudgetGateway) -> None:
@@ -96,7 +100,9 @@ def test_the_added_cap_fits_what_is_left_of_the_day(metered: BudgetGateway) -> N
 
     host = metered.app(each(costly), budget={"day": 4_000})
     for left in (4_000, 2_436, 872):
-        wait_until(lambda n=left: metered.remaining(host, "caller-day") == n, description="the settlement")  # type: ignore[misc]
+        wait_until(
+            lambda n=left: metered.remaining(host, "caller-day") == n, description="the settlement"
+        )  # type: ignore[misc]
         answer = metered.call(host, {})
         assert (answer.status, answer.header("x-smartgw-output-cap")) == (200, str(left - 64))
     assert metered.call(host, {}).status == 429
@@ -161,10 +167,15 @@ def test_fallback_replaces_the_reservation_in_redis(metered: BudgetGateway, valk
     wait_until(lambda: spent() == calls * (3 * 20 + 30), description="the settlements")
 
 
-def test_a_call_that_redis_charged_too_late_costs_nothing(metered: BudgetGateway, valkey: Valkey) -> None:
+def test_a_call_that_redis_charged_too_late_costs_nothing(
+    metered: BudgetGateway, valkey: Valkey
+) -> None:
     """14.16, 14.21: the call gets 503 while Redis is paused, and its charge is refunded."""
     host = metered.app(budget={"day": DAY})
-    wait_until(lambda: metered.gateway.request(host.hostname, "/v1/models").status == 200, description="Redis")
+    wait_until(
+        lambda: metered.gateway.request(host.hostname, "/v1/models").status == 200,
+        description="Redis",
+    )
     valkey.freeze()
     try:
         refused = metered.call(host, CALL)

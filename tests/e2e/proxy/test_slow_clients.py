@@ -79,7 +79,9 @@ def three(made: Wired) -> Iterator[Wired]:
     made.heal()
 
 
-def began(pool: ThreadPoolExecutor, three: Wired, at: str, app: str, *what: str) -> Future[RawResponse]:
+def began(
+    pool: ThreadPoolExecutor, three: Wired, at: str, app: str, *what: str
+) -> Future[RawResponse]:
     """Start a request in the background."""
     return pool.submit(three.ask, at, app, *what, timeout=PATIENCE + 10)
 
@@ -96,7 +98,9 @@ def test_a_slow_request_runs_once_and_is_answered(three: Wired) -> None:
     asked = [(at, method) for at in ("c1", "c2") for method in ("GET", "HEAD", "OPTIONS", "POST")]
     with ThreadPoolExecutor(len(asked)) as pool:
         answers = [began(pool, three, at, app, f"/{at}/{method}", method) for at, method in asked]
-        found = [(one.result().status, one.result().header("x-failover-cluster")) for one in answers]
+        found = [
+            (one.result().status, one.result().header("x-failover-cluster")) for one in answers
+        ]
     assert found == [(200, "")] * len(asked)
     for at, method in asked:
         assert [arrived(hosts[one], f"/{at}/{method}") for one in hosts] == [0, 1, 0]
@@ -209,7 +213,9 @@ def test_a_write_stays_where_it_was_sent(patient: Gateway, make_host: MakeHost) 
     other = make_host(Slow("other"), app=host.app)
     script.freeze(host)
     with ThreadPoolExecutor(20) as pool:
-        ask = [pool.submit(patient.request, host.hostname, "/w", "POST", timeout=60) for _ in range(20)]
+        ask = [
+            pool.submit(patient.request, host.hostname, "/w", "POST", timeout=60) for _ in range(20)
+        ]
         wait_until(lambda: arrived(host, "/w") + arrived(other, "/w") == 20)
         time.sleep(2 * (WAIT + SILENCE))
         script.thaw(host)

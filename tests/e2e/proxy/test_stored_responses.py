@@ -75,7 +75,9 @@ class Client:
 
     def send(self, path: str, method: str = "GET", body: object = None) -> RawResponse:
         data = b"" if body is None else json.dumps(body).encode()
-        return self.gateway.request(self.hostname, RESPONSES + path, method, *self.headers, body=data)
+        return self.gateway.request(
+            self.hostname, RESPONSES + path, method, *self.headers, body=data
+        )
 
     def post(self, text: object, previous: str | None = None, **fields: object) -> RawResponse:
         body = {"model": "m", "input": text, "previous_response_id": previous, **fields}
@@ -327,7 +329,9 @@ def test_a_session_stays_at_the_host_that_created_its_id(clusters: Federation) -
         for session in sessions:
             answer = gateway.request(hostname, "/mcp", "GET", f"{SESSION}: {session}")
             assert (answer.status, answer.header(SESSION.lower())) == (200, session)
-    assert near.request(hostname, "/mcp", "GET", f"{SESSION}: mine").header(SESSION.lower()) == "mine"
+    assert (
+        near.request(hostname, "/mcp", "GET", f"{SESSION}: mine").header(SESSION.lower()) == "mine"
+    )
     for host in hosts:
         clusters.leaves(host)
     # The 404 of the remaining host tells an MCP client to start a new session.

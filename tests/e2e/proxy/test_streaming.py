@@ -35,7 +35,10 @@ def test_a_large_body_down_with_a_stalled_reader(gateway: Gateway, make_host: Ma
     host = make_host(sink_and_source(threading.Event()))
     for _ in range(3):
         download(gateway, host, 32 * MIB, 0.3)
-    assert settled_growth(lambda: download(gateway, host, LARGE_BODY_BYTES, 1.0), gateway) < MAX_GROWTH_MIB
+    assert (
+        settled_growth(lambda: download(gateway, host, LARGE_BODY_BYTES, 1.0), gateway)
+        < MAX_GROWTH_MIB
+    )
 
 
 def test_a_large_body_up_with_a_stalled_host(gateway: Gateway, make_host: MakeHost) -> None:
@@ -44,7 +47,12 @@ def test_a_large_body_up_with_a_stalled_host(gateway: Gateway, make_host: MakeHo
     host = make_host(sink_and_source(hold))
     for _ in range(3):
         upload_to_stalled_host(gateway, host, 32 * MIB, hold, 0.3)
-    assert settled_growth(lambda: upload_to_stalled_host(gateway, host, LARGE_BODY_BYTES, hold, 1.0), gateway) < MAX_GROWTH_MIB
+    assert (
+        settled_growth(
+            lambda: upload_to_stalled_host(gateway, host, LARGE_BODY_BYTES, hold, 1.0), gateway
+        )
+        < MAX_GROWTH_MIB
+    )
 
 
 @pytest.mark.parametrize("framing", ["chunked", "close"])
@@ -153,7 +161,9 @@ def test_client_that_goes_away_cancels(
     for number in range(5):
         with gateway.downstream() as client:
             client.send(f"GET /{number} HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-            wait_until(partial(more_than, host.upstream.requests, number), description="request upstream")
+            wait_until(
+                partial(more_than, host.upstream.requests, number), description="request upstream"
+            )
             if answered:
                 assert client.read_until(b"abc") is not None
         wait_until(partial(more_than, ended, number), description="upstream cancelled")

@@ -30,7 +30,9 @@ TRACE, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 )
 def test_the_clients_field(sent: str, sampled: bool | None) -> None:
     """17.27: `traceparent` is parsed according to W3C Trace Context."""
-    assert parse_traceparent(sent.encode()) == (None if sampled is None else (TRACE, PARENT, sampled))
+    assert parse_traceparent(sent.encode()) == (
+        None if sampled is None else (TRACE, PARENT, sampled)
+    )
 
 
 def test_a_request_across_clusters(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.cli.client import ApiResponse, ApiEndpoint, send_api_request
+from smartgw.cli.client import ApiEndpoint, ApiResponse, send_api_request
 from smartgw.commands.main import main
 from tests.support.api import issuer as issuing
 from tests.support.api_keys import make_key, register
@@ -45,7 +45,9 @@ class Site:
         body = {"model": name, "messages": [{"role": "user", "content": "hi"}], **fields}
         headers = [f"Authorization: Bearer {self.key}"] if app == "acme" else []
         hostname = f"{app}.{BASE_DOMAIN}"
-        return gateway.request(hostname, CHAT, "POST", *headers, body=json.dumps(body).encode()).status
+        return gateway.request(
+            hostname, CHAT, "POST", *headers, body=json.dumps(body).encode()
+        ).status
 
     def usage(self, query: str = "", **claims: Any) -> ApiResponse:
         endpoint = ApiEndpoint(f"127.0.0.1:{self.near.internal_port}", issuing.token(**claims))

@@ -116,7 +116,9 @@ def test_a_removed_cors_origin_is_no_longer_allowed(plugged: PluginGateway) -> N
             plugged.gateway.request(host.hostname, "/", "OPTIONS", *preflight),
             plugged.gateway.request(host.hostname, "/", "GET", origin),
         ]
-        return [value for one in responses for value in one.header_values("access-control-allow-origin")]
+        return [
+            value for one in responses for value in one.header_values("access-control-allow-origin")
+        ]
 
     plugged.put(host.app, "", {"origins": [ORIGIN]})
     assert allowed_origins() + allowed_origins() == [ORIGIN.encode()] * 4

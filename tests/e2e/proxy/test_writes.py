@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.gateway import Gateway, Host, MakeHost
-from tests.support.raw_http import RawResponse, InvalidResponse
+from tests.support.raw_http import InvalidResponse, RawResponse
 from tests.support.upstreams import Connection, Request, serve
 
 METHODS = ("POST", "PUT", "PATCH", "DELETE", "PROPPATCH")

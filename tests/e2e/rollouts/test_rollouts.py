@@ -198,11 +198,15 @@ def test_a_key_or_our_cookie_keeps_a_caller_on_its_side(pair: Pair, app: str) ->
     rollout = Rolling(first, HALF, rules={app: marked("new")})
     rollout.reach("paused", "start")
     for key in keys:
-        got = first.request(hostname, "/", "GET", f"Authorization: Bearer {key['key']}").header("x-rules")
+        got = first.request(hostname, "/", "GET", f"Authorization: Bearer {key['key']}").header(
+            "x-rules"
+        )
         assert (got == "new") == has_new_rules(rollout.id, key["id"], 50)
         answer = first.request(hostname)
         (cookie,) = (
-            one.decode() for one in answer.header_values("set-cookie") if one.startswith(b"smartgw_caller=")
+            one.decode()
+            for one in answer.header_values("set-cookie")
+            if one.startswith(b"smartgw_caller=")
         )
         again = pair[1].request(hostname, "/", "GET", f"Cookie: {cookie.partition(';')[0]}")
         assert again.header("x-rules") == answer.header("x-rules")

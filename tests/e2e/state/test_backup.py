@@ -105,7 +105,9 @@ class Installation:
     def renew(self) -> None:
         before = self.certificate()
         renew = f"/api/v3/certificates/{NAME}/renew"
-        wait_until(lambda: self.gateway.internal(renew, "POST")[0] < 300, description=self.gateway.log)
+        wait_until(
+            lambda: self.gateway.internal(renew, "POST")[0] < 300, description=self.gateway.log
+        )
         wait_until(lambda: self.certificate() not in (before, None), description=self.gateway.log)
 
     def record_usage(self) -> None:

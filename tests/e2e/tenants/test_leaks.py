@@ -108,7 +108,9 @@ def test_routes_cannot_guess_a_token(platform: Platform, server: Upstream) -> No
     ]
     hostname = new_app(platform, server, routes=routes)
     for value in (SESSION, f"smartgw.{SESSION}"):
-        assert platform.gateway.request(hostname, "/", "GET", f"X-Api-Key: {value}").body == b"present"
+        assert (
+            platform.gateway.request(hostname, "/", "GET", f"X-Api-Key: {value}").body == b"present"
+        )
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["before the plugins", "after the plugins"])

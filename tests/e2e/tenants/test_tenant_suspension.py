@@ -19,7 +19,9 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
 
         def expect(**wanted: int) -> None:
             def statuses() -> dict[str, int]:
-                return {app: platform.gateway.request(f"{app}.{BASE_DOMAIN}").status for app in wanted}
+                return {
+                    app: platform.gateway.request(f"{app}.{BASE_DOMAIN}").status for app in wanted
+                }
 
             wait_until(lambda: statuses() == wanted, description=statuses)
 

@@ -21,7 +21,7 @@ from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.worker import topics
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import key_of
 from smartgw.state.service import SharedState
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -118,7 +118,13 @@ async def test_the_internal_api_answers_until_all_other_parts_have_stopped(
 
         return stop_and_query
 
-    parts: list[Any] = [*core.features, core.heartbeat, core.shared, core.nats_client, core.counter_store]
+    parts: list[Any] = [
+        *core.features,
+        core.heartbeat,
+        core.shared,
+        core.nats_client,
+        core.counter_store,
+    ]
     for part in parts:
         monkeypatch.setattr(part, "stop", then_query(type(part).__name__, part.stop))
     await gateway.stop()

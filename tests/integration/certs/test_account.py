@@ -18,8 +18,15 @@ from smartgw_certs.account import (
 from smartgw_certs.admission import ChallengeType
 from smartgw_certs.checks import load_certificate
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import IssuedCertificate, Period, Step, NextAction, decide_retry, renewal_time
-from tests.support.certs.acme2certifier import EXTERNAL_KEY, PROFILES, CAA_IDENTITY, Acme2Certifier
+from smartgw_certs.schedule import (
+    IssuedCertificate,
+    NextAction,
+    Period,
+    Step,
+    decide_retry,
+    renewal_time,
+)
+from tests.support.certs.acme2certifier import CAA_IDENTITY, EXTERNAL_KEY, PROFILES, Acme2Certifier
 from tests.support.certs.pebble import Pebble
 
 
@@ -54,14 +61,18 @@ def test_ca_errors_are_classified(pebble: Pebble) -> None:
 
     account = Account(pebble.directory, new_account_key(), pebble.ca_file)
     with pytest.raises(OrderFailed) as rejection:
-        account.order(OrderRequest(["under_score.example.com"], [ChallengeType.HTTP]), fail_if_called)
+        account.order(
+            OrderRequest(["under_score.example.com"], [ChallengeType.HTTP]), fail_if_called
+        )
     assert rejection.value.consequence.action is NextAction.RETRY_LATER
     account.order(
         OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), lambda _: None
     )  # other hostnames are unaffected
     unreachable_account = Account("https://localhost:1/dir", new_account_key(), pebble.ca_file)
     with pytest.raises(OrderFailed, match="cannot be reached") as unreachable:
-        unreachable_account.order(OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), fail_if_called)
+        unreachable_account.order(
+            OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), fail_if_called
+        )
     assert unreachable.value.consequence.action is NextAction.PAUSE_ALL
 
 
@@ -72,13 +83,17 @@ def test_replaces_is_omitted_if_the_ca_lacks_renewal_information(
     sent: list[object] = []
     post = client.ClientNetwork.post
 
-    def recording_post(network: client.ClientNetwork, url: str, payload: object, **options: object) -> object:
+    def recording_post(
+        network: client.ClientNetwork, url: str, payload: object, **options: object
+    ) -> object:
         sent.append(payload)
         return post(network, url, payload, **options)
 
     monkeypatch.setattr(client.ClientNetwork, "post", recording_post)
     account = Account(pebble.directory, new_account_key(), pebble.ca_file)
-    order_request = OrderRequest(["shop.example.com"], [ChallengeType.HTTP], replaces="aYhba4dGQEH.AIdl")
+    order_request = OrderRequest(
+        ["shop.example.com"], [ChallengeType.HTTP], replaces="aYhba4dGQEH.AIdl"
+    )
     account.order(order_request, lambda _: None)
     assert any(isinstance(payload, messages.NewOrder) for payload in sent)
 
@@ -104,7 +119,10 @@ def test_a_renewal_names_the_certificate_it_replaces(authority: Acme2Certifier) 
     window, again = account.renewal_window(id)
     assert window is not None
     assert window.end == validity.end
-    assert renewal_time(IssuedCertificate(id, validity), window) <= validity.end - (validity.end - validity.start) // 6
+    assert (
+        renewal_time(IssuedCertificate(id, validity), window)
+        <= validity.end - (validity.end - validity.start) // 6
+    )
     assert 60 <= again <= 86_400
     for _ in range(2):
         # The second time, the CA rejects `replaces` but still issues the certificate (acmebot
@@ -125,7 +143,10 @@ def test_a_ca_can_require_external_account_binding(authority: Acme2Certifier) ->
 
 def test_a_certificate_of_another_account_is_renewed() -> None:
     """9.6: Let's Encrypt rejects the replacement with `unauthorized` (go-acme/lego 2789)."""
-    assert decide_retry(Step.ORDER, 403, "unauthorized", replaces=True).action is NextAction.WITHOUT_REPLACES
+    assert (
+        decide_retry(Step.ORDER, 403, "unauthorized", replaces=True).action
+        is NextAction.WITHOUT_REPLACES
+    )
     assert decide_retry(Step.ORDER, 403, "unauthorized").action is NextAction.RETRY_LATER
 
 
@@ -138,7 +159,9 @@ def test_an_expired_challenge_does_not_block_later_orders(
     """
     answer = client.ClientV2.answer_challenge
 
-    def answer_expired_challenge(authority: client.ClientV2, challenge_body: messages.ChallengeBody, response: Any) -> object:
+    def answer_expired_challenge(
+        authority: client.ClientV2, challenge_body: messages.ChallengeBody, response: Any
+    ) -> object:
         # The test cannot wait for an expiry, so it names a challenge that pebble does not know.
         return answer(authority, challenge_body.update(uri=f"{challenge_body.uri}-gone"), response)
 

@@ -71,7 +71,15 @@ def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
 
 def test_a_bare_install_runs_commands_that_need_no_extra(tmp_path: Path) -> None:
     """11.5: the sidecar and the API clients need only the base SDK."""
-    base_modules = {"nats", "nkeys", "nacl", "cffi", "_cffi_backend", "smartgw", *sys.stdlib_module_names}
+    base_modules = {
+        "nats",
+        "nkeys",
+        "nacl",
+        "cffi",
+        "_cffi_backend",
+        "smartgw",
+        *sys.stdlib_module_names,
+    }
     extra_modules = tuple(packages_distributions().keys() - base_modules)
     program = (
         f"import sys; sys.modules.update(dict.fromkeys({extra_modules!r}));"
@@ -81,7 +89,10 @@ def test_a_bare_install_runs_commands_that_need_no_extra(tmp_path: Path) -> None
     missing = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert "demo" in missing
     assert [name for name in missing if not main.COMMANDS[name].extras] == []
-    assert smartgw("keypairs", "create", str(tmp_path / "a.seed"), without=extra_modules).returncode == 0
+    assert (
+        smartgw("keypairs", "create", str(tmp_path / "a.seed"), without=extra_modules).returncode
+        == 0
+    )
 
 
 def test_version() -> None:

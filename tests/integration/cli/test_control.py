@@ -17,12 +17,12 @@ from smartgw.commands.main import main
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.health.history import root_causes
-from smartgw.features.apps.terms import LlmSpec
+from smartgw.features.apps.access_policy import LlmSpec
 from smartgw.proxy.explain import ExplainRequest
 from tests.support.api.fakes import REJECTED_EXPLANATION, FakeGateway, FakeHost
 from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
-from tests.support.problems.samples import NATS_FINDING, LIMITED
+from tests.support.problems.samples import LIMITED, NATS_FINDING
 from tests.support.reported_errors import GATEWAY
 
 KEY = "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
@@ -287,7 +287,9 @@ async def test_an_unauthorized_user_gets_a_hint(run: Run, tmp_path: Path) -> Non
         ("enrollments delete shop-11", "enrollment shop-11 not found; did you mean shop-1?"),
     ],
 )
-async def test_the_closest_name_is_suggested(run: Run, gateway: Gateway, args: str, said: str) -> None:
+async def test_the_closest_name_is_suggested(
+    run: Run, gateway: Gateway, args: str, said: str
+) -> None:
     """12.4: every command suggests the closest match for a mistyped app or host."""
     gateway.all_hosts = [FakeHost("shop-1"), FakeHost("blog-1")]
     await run("apps", "set", "shop")
@@ -345,7 +347,21 @@ async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> 
     gateway.monitor.traffic.add(counts, 0.0)
     request_details = ("203.0.113.7", "GET", "shop.smart-app.test", "/")
     gateway.monitor.requests.add(
-        [FailedRequest("app_error", "4be1-2a", 1.0, 0.25, *request_details, 500, "shop", "h1", "east", "", 1)]
+        [
+            FailedRequest(
+                "app_error",
+                "4be1-2a",
+                1.0,
+                0.25,
+                *request_details,
+                500,
+                "shop",
+                "h1",
+                "east",
+                "",
+                1,
+            )
+        ]
     )
     code, out, _ = await run("apps", "show", "shop")
     lines = [" ".join(line.split()) for line in out.splitlines()]
@@ -395,7 +411,9 @@ async def test_explain_does_not_blame_hosts_for_a_rate_limit(run: Run, gateway: 
         FakeHost("h2", state="drained", reason="verified"),
         FakeHost("h3", apps=(), refused_apps=(("shop", "app_not_enrolled"),)),
     ]
-    limit_message = "5 of 5 requests used: the rate limit for this app is 5 requests in 60 s; retry in 3 s"
+    limit_message = (
+        "5 of 5 requests used: the rate limit for this app is 5 requests in 60 s; retry in 3 s"
+    )
     gateway.explained = {
         **REJECTED_EXPLANATION,
         **{"status": 429, "reason": "rate_limited"},
@@ -443,7 +461,9 @@ async def test_explain_accepts_a_url(run: Run, gateway: Gateway) -> None:
     """10.4: a URL pasted from a browser is explained with its path."""
     await run("explain", "https://ann:secret@shop.smart-app.test:8443/cart?item=7#pay")
     await run("explain", "https://shop.smart-app.test/", "--path", "/other")
-    assert [(request_details.host, request_details.target) for request_details in gateway.questions] == [
+    assert [
+        (request_details.host, request_details.target) for request_details in gateway.questions
+    ] == [
         ("shop.smart-app.test:8443", "/cart?item=7"),
         ("shop.smart-app.test", "/other"),
     ]
@@ -459,7 +479,10 @@ async def test_explain_handles_an_unknown_hostname(run: Run, gateway: Gateway) -
     assert "did you mean" not in (await run("explain", "zebra.smart-app.test"))[1]
     gateway.questions.clear()
     await run("explain", "shop")
-    assert [request_details.host for request_details in gateway.questions] == ["shop", "store.smart-app.test"]
+    assert [request_details.host for request_details in gateway.questions] == [
+        "shop",
+        "store.smart-app.test",
+    ]
 
 
 async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
@@ -472,12 +495,19 @@ async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
         gateway.monitor.history.update(root_causes([NATS_FINDING], GATEWAY), time.time() - ago)
     # The gateway did not respond, but another gateway knows what is wrong with it.
     code, out, _ = await run("explain", "gw-1")
-    assert (code, out.splitlines()[0]) == (0, f"critical  {root_causes([NATS_FINDING], GATEWAY)[0].message}")
+    assert (code, out.splitlines()[0]) == (
+        0,
+        f"critical  {root_causes([NATS_FINDING], GATEWAY)[0].message}",
+    )
     request_details = ("203.0.113.7", "GET", "shop.smart-app.test", "/cart")
     gateway.monitor.requests.add(
         [
-            FailedRequest("no_upstream", "4be1-2a", 1.0, 0.25, *request_details, 503, "shop", "", "", "", 1),
-            FailedRequest("no_upstream", "4be1-2b", 2.0, 0.25, *request_details, 503, "shop", "", "", "", 1),
+            FailedRequest(
+                "no_upstream", "4be1-2a", 1.0, 0.25, *request_details, 503, "shop", "", "", "", 1
+            ),
+            FailedRequest(
+                "no_upstream", "4be1-2b", 2.0, 0.25, *request_details, 503, "shop", "", "", "", 1
+            ),
         ]
     )
     code, out, _ = await run("explain", "4be1-2a")

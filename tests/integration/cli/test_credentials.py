@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.settings.core import TimeoutsConfig
-from smartgw.cli.client import ApiEndpoint, Unreachable, send_api_request, response_body
-from smartgw.cli.credentials import ConnectionAddresses, would_expose_token, load_operator_token
+from smartgw.cli.client import ApiEndpoint, Unreachable, response_body, send_api_request
+from smartgw.cli.credentials import ConnectionAddresses, load_operator_token, would_expose_token
 from smartgw.cli.errors import CommandError
 from smartgw.cli.operator_proof import proof
 from smartgw.commands.main import main
@@ -154,7 +154,9 @@ def test_an_explicit_gateway_receives_the_user_token(
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
-def test_redirects_are_not_followed(make_server: Callable[..., UntrustedServer], status: int) -> None:
+def test_redirects_are_not_followed(
+    make_server: Callable[..., UntrustedServer], status: int
+) -> None:
     """12.4: a gateway cannot redirect a token to another server."""
     redirector, redirect_target = make_server(), make_server()
     redirect_headers = f"Location: http://{redirect_target.address}/\r\nContent-Length: 0\r\n\r\n"
@@ -176,7 +178,9 @@ def test_http_proxies_are_not_used(
 
 
 @pytest.mark.parametrize("name", ["localhost", "LOCALHOST.", "gw.localhost"])
-def test_localhost_resolves_to_the_ipv4_loopback_address(make_server: Callable[..., UntrustedServer], name: str) -> None:
+def test_localhost_resolves_to_the_ipv4_loopback_address(
+    make_server: Callable[..., UntrustedServer], name: str
+) -> None:
     """12.4: neither DNS nor another user's server on the same port at [::1] is contacted."""
     gateway = make_server()
     other = make_server("::1", gateway.port)
@@ -201,7 +205,9 @@ def test_localhost_resolves_to_the_ipv4_loopback_address(make_server: Callable[.
         ("134744072", "8.8.8.8", True),
     ],
 )
-def test_hostnames_that_resolve_to_public_addresses(host: str, reached: str, readable: bool) -> None:
+def test_hostnames_that_resolve_to_public_addresses(
+    host: str, reached: str, readable: bool
+) -> None:
     """12.4: a token is not sent over plain HTTP if the hostname resolves to a public address."""
     assert would_expose_token(host, ConnectionAddresses("10.0.0.1", reached, 9080)) is readable
 
@@ -291,7 +297,9 @@ async def running(folder: Path, host: str = "127.0.0.1") -> AsyncIterator[Runnin
 
 
 async def request_as_operator(address: str) -> int:
-    return (await asyncio.to_thread(send_api_request, ApiEndpoint(address), "GET", "/api/v3/status")).status
+    return (
+        await asyncio.to_thread(send_api_request, ApiEndpoint(address), "GET", "/api/v3/status")
+    ).status
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::"])
@@ -382,7 +390,9 @@ def test_addresses_are_normalized_in_the_proof() -> None:
     assert proof(SECRET, "n" * 22, "fe80::1%eth0", 1) == proof(SECRET, "n" * 22, "fe80::1", 1)
 
 
-def test_an_explicit_token_has_no_fallback(make_server: Callable[..., UntrustedServer], folder: Path) -> None:
+def test_an_explicit_token_has_no_fallback(
+    make_server: Callable[..., UntrustedServer], folder: Path
+) -> None:
     """12.4: a user who passes an invalid token gets an error."""
     server = make_server()
     with pytest.raises(CommandError, match="requires a service token"):

@@ -11,10 +11,10 @@ from smartgw.cli.client import (
     ApiClient,
     ApiEndpoint,
     Unreachable,
-    send_api_request,
-    query_gateways,
     endpoints,
+    query_gateways,
     report_failed_gateways,
+    send_api_request,
 )
 from smartgw.cli.errors import CommandError
 from smartgw.commands import main

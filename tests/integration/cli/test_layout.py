@@ -8,7 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.cli.output import WIDTH, with_label, sanitize, duration, wrap_line, pack_lines, redraw, print_lines, table
+from smartgw.cli.output import (
+    WIDTH,
+    duration,
+    pack_lines,
+    print_lines,
+    redraw,
+    sanitize,
+    table,
+    with_label,
+    wrap_line,
+)
 from tests.support.nursery import ForkedProcess, nursery
 from tests.support.programs import SMARTGW
 from tests.support.servers import PATIENCE
@@ -72,7 +82,10 @@ def test_a_duration_is_not_split() -> None:
 def test_long_lines_are_folded(line: str, columns: int) -> None:
     """12.4: a long line continues on indented lines. An overlong word is not split."""
     first, *rest = wrap_line(f"  {line}", columns)
-    assert all(len(output_line) <= columns or " " not in output_line.strip() for output_line in (first, *rest))
+    assert all(
+        len(output_line) <= columns or " " not in output_line.strip()
+        for output_line in (first, *rest)
+    )
     if all(len(word) + 6 <= columns for word in line.split()):
         assert all(output_line.startswith(" " * 6) for output_line in rest)
     assert "".join([first, *rest]).replace(" ", "") == line.replace(" ", "")
@@ -108,8 +121,18 @@ def test_output_fits_a_narrow_terminal(
 ) -> None:
     """12.4: A terminal breaks a long line at any character, so every line must fit."""
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
-    unsplit_values = ("2027-01-31 12:00 UTC", "www.opcorp-store.example", "2027-01-31", "chat-production")
-    print_lines([*table([unsplit_values, unsplit_values[::-1]]), f"The certificate of {unsplit_values[1]} expires {unsplit_values[0]}."])
+    unsplit_values = (
+        "2027-01-31 12:00 UTC",
+        "www.opcorp-store.example",
+        "2027-01-31",
+        "chat-production",
+    )
+    print_lines(
+        [
+            *table([unsplit_values, unsplit_values[::-1]]),
+            f"The certificate of {unsplit_values[1]} expires {unsplit_values[0]}.",
+        ]
+    )
     lines = capfd.readouterr().out.splitlines()
     assert max(map(len, lines)) <= columns
     assert [sum(line.count(text) for line in lines) for text in unsplit_values] == [3, 3, 5, 2]
@@ -135,7 +158,9 @@ def run_in_terminal(columns: int, *words: str, **variables: str) -> str:
     termios.tcsetwinsize(slave_fd, (24, columns))
     environment = {name: text for name, text in os.environ.items() if name != "COLUMNS"}
     environment |= {"TERM": "xterm-256color"} | variables
-    ForkedProcess(nursery().start([*SMARTGW, *words], slave_fd, slave_fd, env=environment)).wait(PATIENCE)
+    ForkedProcess(nursery().start([*SMARTGW, *words], slave_fd, slave_fd, env=environment)).wait(
+        PATIENCE
+    )
     os.set_blocking(master_fd, False)
     with os.fdopen(slave_fd), os.fdopen(master_fd, "rb", buffering=0) as terminal:
         return b"".join(iter(lambda: terminal.read(65_536) or b"", b"")).decode()

@@ -28,7 +28,9 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "smartgw.toml"
 
 
-def test_a_valid_configuration_prints_a_summary(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_valid_configuration_prints_a_summary(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """12.4: the command exits with code 0 and prints a summary for the operator to review."""
     assert main.main(["check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
@@ -52,26 +54,37 @@ def test_the_summary_has_every_listener_and_service(
     )
     assert main.main(["check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
-    for expected in ("https 0.0.0.0:443", "links 0.0.0.0:8443", "dns 127.0.0.1:53", "10.0.0.5:6379"):
+    for expected in (
+        "https 0.0.0.0:443",
+        "links 0.0.0.0:8443",
+        "dns 127.0.0.1:53",
+        "10.0.0.5:6379",
+    ):
         assert expected in out
     assert "letsencrypt" in out
 
 
-def test_trust_on_first_use_prints_a_warning(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_trust_on_first_use_prints_a_warning(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """1.4: trust on first use is insecure, so the warning is prominent."""
     file.write_text(VALID_CONFIG.replace('file = "hosts.toml"', 'mode = "first-use"'))
     assert main.main(["check", "--config", str(file)]) == 0
     assert "FIRST USE" in capsys.readouterr().out
 
 
-def test_a_wildcard_private_listener_prints_a_warning(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_wildcard_private_listener_prints_a_warning(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """13.2: every client of `listen.private` is trusted, so it belongs on a private network."""
     file.write_text(VALID_CONFIG + '[listen]\nprivate = ["0.0.0.0:8082"]\n')
     assert main.main(["check", "--config", str(file)]) == 0
     assert "any client of 0.0.0.0:8082 is trusted" in capsys.readouterr().out
 
 
-def test_an_invalid_configuration_lists_every_error(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_configuration_lists_every_error(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """11.5: each error has a file, line, key, message and fix. The exit code is 1."""
     file.write_text(VALID_CONFIG + "[timeouts]\nrequest_headers = 0\n[limits]\nhaeders = 1\n")
     assert main.main(["check", "--config", str(file)]) == 1
@@ -151,7 +164,9 @@ def test_the_cluster_list_is_validated(file: Path, capsys: pytest.CaptureFixture
 def test_validators_are_named(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """4.3: the summary names the source of the cluster list without querying it."""
     keyfile.generate(file.parent / "cluster.seed")
-    extra_config = '[peers]\nvalidators = ["https://a.example"]\n[identity]\nseed_file = "cluster.seed"\n'
+    extra_config = (
+        '[peers]\nvalidators = ["https://a.example"]\n[identity]\nseed_file = "cluster.seed"\n'
+    )
     file.write_text(VALID_CONFIG + extra_config)
     assert main.main(["check", "--config", str(file)]) == 0
     assert "clusters   from https://a.example" in capsys.readouterr().out

@@ -11,7 +11,7 @@ import pytest
 
 from smartgw.commands import main
 from smartgw_hosts import keyfile
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import Challenge, Proof
 from smartgw_hosts.protocol.messages import Message, MessageKind, decode, subscription
@@ -167,7 +167,9 @@ def test_an_invalid_variable_is_a_usage_error(
 ) -> None:
     """12.4: the error names the environment variable."""
     monkeypatch.setenv("SMARTGW_HOST_APP", "shop,,blog")
-    argv = [word for name, value in VALID_OPTIONS.items() if name != "--app" for word in (name, value)]
+    argv = [
+        word for name, value in VALID_OPTIONS.items() if name != "--app" for word in (name, value)
+    ]
     with pytest.raises(SystemExit) as exc_info:
         main.main(["host", *argv])
     assert exc_info.value.code == 2

@@ -177,7 +177,9 @@ def test_the_clusters_are_shown(peers: dict[str, Any], line: str | None) -> None
     states = peers.pop("states")
     clusters = [{"id": f"c{n}", "state": state} for n, state in enumerate(states)]
     section = {"epoch": "ac4a", "affinity": True, "failover": True, "clusters": clusters} | peers
-    matching_lines = [text for text in status.gateway_details({"peers": section}) if text.startswith("clusters")]
+    matching_lines = [
+        text for text in status.gateway_details({"peers": section}) if text.startswith("clusters")
+    ]
     assert matching_lines == ([] if line is None else [line])
 
 
@@ -200,7 +202,11 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
     """11.2: status shows how stale the shared state may be."""
     facts = {"records": 1, "revision": 7, "digest": "0123456789abcdef" * 2}
     section = None if shared is None else facts | shared
-    matching_lines = [text for text in status.gateway_details({"shared_state": section}) if text.startswith("state")]
+    matching_lines = [
+        text
+        for text in status.gateway_details({"shared_state": section})
+        if text.startswith("state")
+    ]
     assert matching_lines == ([] if line is None else [line])
 
 

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.dns.knot_comparison import EXPECTED_DIFFERENCES, commands, parse_tool_output, main
+from tests.support.dns.knot_comparison import (
+    EXPECTED_DIFFERENCES,
+    commands,
+    main,
+    parse_tool_output,
+)
 from tests.support.dns.servers import system
 from tests.support.paths import REPO
 from tests.support.servers import find_binary

@@ -202,7 +202,12 @@ def test_a_difference_makes_the_next_signed_version(steps: list[Change], cut: in
     at = rest.index(soa, 1)
     deleted, added, had, wanted = (
         {record.lower() for record in itertools.chain(*some)}
-        for some in ([rest[:at]], [rest[at:]], contents.full_transfer(old), contents.full_transfer(signed(plain)))
+        for some in (
+            [rest[:at]],
+            [rest[at:]],
+            contents.full_transfer(old),
+            contents.full_transfer(signed(plain)),
+        )
     )
     assert deleted <= had
     assert had - deleted | added == wanted

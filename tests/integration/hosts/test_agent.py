@@ -11,7 +11,7 @@ import pytest
 from smartgw_hosts import agent as agent_module
 from smartgw_hosts import boot
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.messages import (
     HostMessageRefused,
     Message,
@@ -129,7 +129,10 @@ async def test_old_address_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_bus_away_hurts_nobody() -> None:
     """1.7: without NATS, the agent starts, queues no messages and stops cleanly."""
     port = free_port()
-    async with asyncio.timeout(PATIENCE), make_agent(f"nats://127.0.0.1:{port}", heartbeat=0.02) as agent:
+    async with (
+        asyncio.timeout(PATIENCE),
+        make_agent(f"nats://127.0.0.1:{port}", heartbeat=0.02) as agent,
+    ):
         await asyncio.sleep(0.1)
         assert not agent.nats_connected
         agent.update(apps=["shop"])
@@ -137,7 +140,11 @@ async def test_bus_away_hurts_nobody() -> None:
 
 async def test_announces_again_when_the_bus_returns() -> None:
     """1.3: the first message after an outage is a fresh announcement, not a stale heartbeat."""
-    async with Nats() as nats, listening(nats.url) as ear, make_agent(nats.url, heartbeat=0.3) as agent:
+    async with (
+        Nats() as nats,
+        listening(nats.url) as ear,
+        make_agent(nats.url, heartbeat=0.3) as agent,
+    ):
         await ear.until(1)
         nats.kill()
         await until(lambda: not agent.nats_connected)

@@ -25,10 +25,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from nacl.utils import random as random_bytes
 
-from smartgw_hosts.bus import queue
-from smartgw_hosts.bus.client import NatsClient, NatsUnavailable
-from smartgw_hosts.bus.connection import NatsAddress
-from smartgw_hosts.bus.queue import MAX_JOBS, MAX_QUEUED_BYTES, Delivery
+from smartgw_hosts.nats_client import queue
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.connection import NatsAddress
+from smartgw_hosts.nats_client.queue import MAX_JOBS, MAX_QUEUED_BYTES, Delivery
 from tests.support.relays import Relay
 from tests.support.servers import PATIENCE, Nats, free_port
 from tests.support.state_stores import until
@@ -574,7 +574,9 @@ class Slow:
 async def test_others_come_before_each_piece_of_work() -> None:
     """1.8: the hook runs before messages are read and before each batch is handled."""
     events: list[str] = []
-    bus = NatsClient(("nats://127.0.0.1:1",), name="before", before_batch=lambda: events.append("before"))
+    bus = NatsClient(
+        ("nats://127.0.0.1:1",), name="before", before_batch=lambda: events.append("before")
+    )
 
     def handle(_subject: str, _payload: bytes) -> None:
         events.append("message")
@@ -590,7 +592,9 @@ async def test_others_come_before_each_piece_of_work() -> None:
     assert text.startswith("before message before message")
     assert text.count("message") == 5
     async with Nats() as server:
-        reading = NatsClient((server.url,), name="before", before_batch=lambda: events.append("reads"))
+        reading = NatsClient(
+            (server.url,), name="before", before_batch=lambda: events.append("reads")
+        )
         reading.subscribe("t.>", lambda *_: None)
         await reading.start()
         await connected(reading)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.servers import PATIENCE, free_port
 
 

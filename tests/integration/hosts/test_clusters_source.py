@@ -10,9 +10,20 @@ import pytest
 
 from smartgw_hosts.ownership import source
 from smartgw_hosts.ownership.clusters import MAX_BYTES
-from smartgw_hosts.ownership.source import ClustersSource, FetchedList, ClusterListUnavailable, NoListReason
+from smartgw_hosts.ownership.source import (
+    ClusterListUnavailable,
+    ClustersSource,
+    FetchedList,
+    NoListReason,
+)
 from smartgw_hosts.protocol.addresses import parse_address
-from tests.support.directory_server import ScriptedValidator, http_response, chunked, list_text, validator
+from tests.support.directory_server import (
+    ScriptedValidator,
+    chunked,
+    http_response,
+    list_text,
+    validator,
+)
 from tests.support.servers import PATIENCE, free_port
 
 
@@ -23,7 +34,9 @@ def source_of(running: ScriptedValidator) -> ClustersSource:
 
 def refusal(status: int, reason: str) -> bytes:
     """Return an error response in the gateway API's format."""
-    return http_response(json.dumps({"error": {"reason": reason, "message": "..."}}).encode(), status)
+    return http_response(
+        json.dumps({"error": {"reason": reason, "message": "..."}}).encode(), status
+    )
 
 
 async def fault(source: ClustersSource) -> str:
@@ -48,7 +61,9 @@ async def test_a_list_and_its_age() -> None:
         again = await source.fetch()
         assert isinstance(again, FetchedList)
         assert again.clusters is found.clusters
-        assert running.requests[0].startswith(b"GET /api/v3/discovery/clusters HTTP/1.1\r\nHost: 127.")
+        assert running.requests[0].startswith(
+            b"GET /api/v3/discovery/clusters HTTP/1.1\r\nHost: 127."
+        )
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 import pytest
 
 from smartgw.features.hosts.trust import EnrollmentRegistry
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -22,7 +22,13 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry import discovery as listener_module
 from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, MIN_OVERLAP_SECONDS
-from smartgw_hosts.registry.discovery import MAX_HOSTS_PER_BATCH, MANY_APPS, SLOW_PING_SECONDS, Discovery, EnrollmentSource
+from smartgw_hosts.registry.discovery import (
+    MANY_APPS,
+    MAX_HOSTS_PER_BATCH,
+    SLOW_PING_SECONDS,
+    Discovery,
+    EnrollmentSource,
+)
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings, Update
 from tests.support.hosts.bus_messages import CLUSTER, SimulatedHost, identity_of
@@ -334,7 +340,7 @@ async def test_a_proof_that_fails_in_a_stall_is_repeated() -> None:
 STALLED = """
 import asyncio, sys
 from tests.integration.hosts.test_discovery import FakeProber, FixedTrust
-from smartgw_hosts.bus.client import Bus
+from smartgw_hosts.nats_client.client import Bus
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import PoolSettings

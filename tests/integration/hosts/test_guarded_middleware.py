@@ -18,7 +18,14 @@ from smartgw_hosts.ownership.clusters import epoch, owner
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.write_guard import WriteGuard
 from tests.support.directory_server import http_response, list_text, validator
-from tests.support.hosts.challenges import ADDRESS, IDENTITY, new_challenge, challenge_body, is_valid_proof, responder
+from tests.support.hosts.challenges import (
+    ADDRESS,
+    IDENTITY,
+    challenge_body,
+    is_valid_proof,
+    new_challenge,
+    responder,
+)
 from tests.support.servers import PATIENCE
 
 Event = MutableMapping[str, Any]

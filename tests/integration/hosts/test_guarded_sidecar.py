@@ -12,7 +12,7 @@ from smartgw_hosts.ownership.clusters import epoch, owner
 from smartgw_hosts.protocol import challenge
 from tests.support.directory_server import LiveValidator, http_response, list_text
 from tests.support.gateway import wait_until
-from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import RawResponse
 from tests.support.upstreams import Script, Upstream, answering, serve

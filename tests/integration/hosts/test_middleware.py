@@ -13,7 +13,7 @@ from smartgw_hosts import middleware
 from smartgw_hosts.middleware import SmartgwASGI, aiohttp_middleware
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import PATH
-from tests.support.hosts.challenges import new_challenge, challenge_body, is_valid_proof, responder
+from tests.support.hosts.challenges import challenge_body, is_valid_proof, new_challenge, responder
 
 Event = MutableMapping[str, Any]
 FIELDS = [(b"host", b"127.0.0.1:9000"), (b"content-type", b"application/json")]

@@ -8,8 +8,8 @@ import pytest
 from smartgw.base.settings.core import Settings
 from smartgw.control.health.nats_monitor import NatsMonitor
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.client import AVOID_SECONDS, NatsClient, dial_order
-from smartgw_hosts.bus.connection import NatsAddress
+from smartgw_hosts.nats_client.client import AVOID_SECONDS, NatsClient, dial_order
+from smartgw_hosts.nats_client.connection import NatsAddress
 from tests.support.gateway import identity_of
 from tests.support.servers import PATIENCE, Nats
 from tests.support.state_stores import until
@@ -30,7 +30,9 @@ async def test_a_silent_server_does_not_hold_up_the_next_one() -> None:
             await bus.start()
             try:
                 await asyncio.wait_for(bus.wait_connected(), PATIENCE)
-                assert bus.addresses[0] not in bus.dial_errors, "it waited for the first dial to fail"
+                assert bus.addresses[0] not in bus.dial_errors, (
+                    "it waited for the first dial to fail"
+                )
             finally:
                 await bus.stop()
 

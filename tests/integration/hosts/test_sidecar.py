@@ -15,10 +15,10 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import PATH
 from smartgw_hosts.sidecar.server import Sidecar
 from tests.support.gateway import wait_until
-from tests.support.hosts.challenges import new_challenge, is_valid_proof, responder
+from tests.support.hosts.challenges import is_valid_proof, new_challenge, responder
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
 from tests.support.hosts.sidecars import sidecar
-from tests.support.raw_http import RawResponse, Downstream
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import PATIENCE
 from tests.support.upstreams import (
     HANDSHAKE,
@@ -141,7 +141,12 @@ def test_challenge_pipelined_after_a_request() -> None:
 def test_doubtful_framing_is_refused(extra: bytes) -> None:
     """2.1: ambiguous framing closes the connection, so that it cannot smuggle a challenge."""
     with app_with_sidecar() as (app, running), running.connect() as client:
-        client.send(b"POST /a HTTP/1.1\r\nHost: shop\r\n", extra, b"\r\n", challenge.request(new_challenge()))
+        client.send(
+            b"POST /a HTTP/1.1\r\nHost: shop\r\n",
+            extra,
+            b"\r\n",
+            challenge.request(new_challenge()),
+        )
         answer = client.read_response()
         assert answer.status == 400
         assert b"signature" not in client.read_to_end()
@@ -492,7 +497,10 @@ def test_never_a_second_try() -> None:
 )
 def test_malformed_answers(raw: bytes) -> None:
     """3.5: an ambiguously framed response becomes a 502, and the connection stays in sync."""
-    with app_with_sidecar(answering(raw, then_close=True)) as (_, running), running.connect() as client:
+    with (
+        app_with_sidecar(answering(raw, then_close=True)) as (_, running),
+        running.connect() as client,
+    ):
         for _ in range(2):
             client.send(GET)
             assert client.read_response().status == 502

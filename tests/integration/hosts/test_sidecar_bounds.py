@@ -7,12 +7,12 @@ import pytest
 
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar.http import (
-    WRITE_TIMEOUT,
     BODY_TIMEOUT,
     HEAD_TIMEOUT,
     IDLE_TIMEOUT,
     NEVER,
     TUNNEL_TIMEOUT,
+    WRITE_TIMEOUT,
 )
 from tests.support.gateway import wait_until
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge

@@ -49,7 +49,9 @@ def test_a_call_reaches_the_server_of_its_deployment() -> None:
             assert (b"x-smartgw-owner-unknown" in answer.head.lower()) == (deployment is None)
 
 
-@pytest.mark.parametrize("text", ["http://a:1", "a b=http://a:1", "a=ftp://a:1", "a=b", ANY_DEPLOYMENT])
+@pytest.mark.parametrize(
+    "text", ["http://a:1", "a b=http://a:1", "a=ftp://a:1", "a=b", ANY_DEPLOYMENT]
+)
 def test_servers_are_read_strictly(text: str) -> None:
     """13.18: a server is either `ID=ADDRESS` or an address with an ID placeholder."""
     with pytest.raises(ValueError, match="must"):

@@ -15,7 +15,7 @@ from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import Bounds
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar import http, replies, upstream
-from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.upstreams import Connection, Upstream, each, serve
 

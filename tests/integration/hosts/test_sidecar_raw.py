@@ -12,7 +12,7 @@ from smartgw_hosts.protocol.challenge import PATH
 from smartgw_hosts.sidecar.http import HEAD_TIMEOUT, TUNNEL_TIMEOUT
 from smartgw_hosts.sidecar.raw import parse_initial_challenge
 from tests.support.gateway import wait_until
-from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE
@@ -30,7 +30,9 @@ def echo(connection: Connection) -> None:
 
 
 @contextmanager
-def front(script: Script = echo, connections: int = 100) -> Iterator[tuple[Upstream, RunningSidecar]]:
+def front(
+    script: Script = echo, connections: int = 100
+) -> Iterator[tuple[Upstream, RunningSidecar]]:
     app = Upstream(script)
     try:
         with sidecar(app.port, raw=True, connections=connections) as running:
@@ -105,7 +107,9 @@ def test_no_challenge_is_relayed() -> None:
 def test_refused_challenge() -> None:
     """2.1: a challenge that came through a gateway is refused here, and not relayed."""
     with front() as (app, running), running.connect() as client:
-        client.send(challenge.request(new_challenge()).replace(b"Accept", b"Via: 1.1 c1\r\nAccept", 1))
+        client.send(
+            challenge.request(new_challenge()).replace(b"Accept", b"Via: 1.1 c1\r\nAccept", 1)
+        )
         assert client.read_response("POST").status == 403
         assert app.accepted == 0
         echoed(client, b"bytes")

@@ -11,7 +11,7 @@ from queue import Queue
 import pytest
 
 from smartgw_hosts.protocol import challenge
-from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.ownership.clusters import owner
-from smartgw_hosts.protocol.challenge import Challenge, verify_response, request
+from smartgw_hosts.protocol.challenge import Challenge, request, verify_response
 from smartgw_hosts.protocol.challenge import ChallengeResponder as ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
 from tests.bench import __main__ as bench

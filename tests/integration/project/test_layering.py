@@ -67,7 +67,7 @@ PURE_PARTS = {
     "smartgw.base.settings.core.Settings",
     "smartgw.base.settings.values.RESTART",
     "smartgw.proxy.plugins.basic_auth.BasicAuthPlugin",
-    "smartgw.proxy.plugins.limit.RateLimitPlugin",
+    "smartgw.proxy.plugins.rate_limit.RateLimitPlugin",
     "smartgw.transport.exchange.Call",
     "smartgw.transport.exchange.CallCost",
     "smartgw.transport.exchange.Exchange",

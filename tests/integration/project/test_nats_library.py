@@ -8,7 +8,7 @@ import pytest
 from nats.aio.client import Client
 from nats.aio.transport import TcpTransport
 
-from smartgw_hosts.bus.connection import NatsConnection
+from smartgw_hosts.nats_client.connection import NatsConnection
 from tests.support.paths import REPO
 
 

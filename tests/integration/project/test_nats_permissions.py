@@ -19,7 +19,7 @@ from nats.aio.client import Client
 from smartgw.control.health.heartbeat import REPORTS, subject_of
 from smartgw.features.apps.records import app_key, register
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.nats_keys import make_key
 from tests.support.paths import REPO

@@ -140,7 +140,8 @@ def test_a_stranger_is_refused(example: Example, kind: str, lacks: str) -> None:
     before = len(target.log())
     with Nats(f"server_name: stranger\n{config}"):
         wait_until(
-            lambda: refusal in target.log()[before:], description=lambda: target.log()[before:][-2000:]
+            lambda: refusal in target.log()[before:],
+            description=lambda: target.log()[before:][-2000:],
         )
 
 

@@ -12,7 +12,8 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.proxy.limits import table
-from smartgw.proxy.plugins import basic_auth, limit, login_services
+from smartgw.proxy.plugins import basic_auth, login_services
+from smartgw.proxy.plugins import rate_limit as limit
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Exchange

@@ -13,13 +13,13 @@ from smartgw.features.apps.queries import changed_apps, name_holder, routing_upd
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
-from smartgw.features.domains.records import MAX_SEEN_CHARS, DomainClaim, ClusterCheck, domain_key
+from smartgw.features.domains.records import MAX_SEEN_CHARS, ClusterCheck, DomainClaim, domain_key
 from smartgw.proxy.worker.topics import APPS, partition
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import RoutingTable, domain_id
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.interface import NameTaken
-from smartgw.state.kinds import Record, UnreadableRecord, decode, encode, key_of, describe_key
+from smartgw.state.kinds import Record, UnreadableRecord, decode, describe_key, encode, key_of
 from tests.support.servers import Nats
 from tests.support.state_stores import Gateways
 

@@ -9,10 +9,10 @@ import pytest
 from smartgw.features.apps.queries import changed_apps
 from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.interface import StateUnavailable
-from smartgw.state.jetstream import JetStreamError, parse_response, entry, parse_delivery_metadata
-from smartgw_hosts.bus.queue import Delivery
+from smartgw.state.jetstream import JetStreamError, entry, parse_delivery_metadata, parse_response
+from smartgw_hosts.nats_client.queue import Delivery
 from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.reported_errors import told as faults_told
 from tests.support.state_stores import BUCKET, Gateways, OneGateway, fill, many, until
@@ -235,7 +235,9 @@ def test_where_a_message_stands() -> None:
     """ADR-15: the subject is parsed both with and without a domain and account."""
     short = parse_delivery_metadata("$JS.ACK.KV_x.gw-1.1.42.7.1796004708238585603.3")
     assert (short.consumer, short.revision, short.count, short.pending) == ("gw-1", 42, 7, 3)
-    assert short == parse_delivery_metadata("$JS.ACK.hub.acc.KV_x.gw-1.1.42.7.1796004708238585603.3.random")
+    assert short == parse_delivery_metadata(
+        "$JS.ACK.hub.acc.KV_x.gw-1.1.42.7.1796004708238585603.3.random"
+    )
     assert entry("x", "$KV.x.", b"", b"", short) is None
     assert entry("x", "$KV.y.a", b"", b"", short) is None
     marker = b"NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\n\r\n"

@@ -32,7 +32,7 @@ from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.rollouts.records import RolloutState, rollout_in
 from smartgw.features.tenants.records import Tenant
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of

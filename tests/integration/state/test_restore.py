@@ -25,7 +25,7 @@ from smartgw.features.backup.sources import from_nats
 from smartgw.features.domains.records import DomainProber
 from smartgw.state import jetstream
 from smartgw.state.buckets import DURABLE_BUCKETS, RESTORE_KEY, BucketKind
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.problems import BUCKET_LOST
 from tests.support.paths import REPO

@@ -12,7 +12,7 @@ from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
 from smartgw.state.keyvalue import NoResponders
 from smartgw.state.kinds import VERSION, encode
-from smartgw_hosts.bus.queue import Delivery
+from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.reported_errors import told as faults_told
@@ -254,7 +254,9 @@ async def test_what_was_written_while_we_were_away(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Control plane: nothing is lost when all gateways and NATS restart."""
-    monkeypatch.setattr("smartgw.state.view.MAX_BATCH_DELAY", PATIENCE)  # however slowly it catches up
+    monkeypatch.setattr(
+        "smartgw.state.view.MAX_BATCH_DELAY", PATIENCE
+    )  # however slowly it catches up
     one, other = await gateways.add(), await gateways.add()
     await one.store.write(SHOP)
     await gateways.agree()

@@ -14,7 +14,7 @@ from smartgw.features.dns import catalog, store
 from smartgw.features.dns.catalog import Contents
 from smartgw.features.dns.records import PARTS, ZoneHead, ZonePart, head_key, part_key
 from smartgw.state import jetstream
-from smartgw.state.desired import Stored
+from smartgw.state.config_state import Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, apply, build, edit

@@ -19,8 +19,8 @@ from smartgw.control.health.changes import ChangeLog
 from smartgw.control.health.heartbeat import (
     GatewayReport,
     Presence,
-    ReportTable,
     ReportedProblem,
+    ReportTable,
     SharedProblem,
 )
 from smartgw.control.health.history import TrackedProblem
@@ -38,7 +38,7 @@ from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import StateStore
 from smartgw_hosts.registry.records import HostRecord, HostState
 
@@ -146,7 +146,10 @@ class FakeHeartbeat:
     nats: None = None
 
     def problems(self) -> list[SharedProblem]:
-        return [SharedProblem(ReportedProblem.of(problem), ("east/g1",)) for problem in self.problems_of()]
+        return [
+            SharedProblem(ReportedProblem.of(problem), ("east/g1",))
+            for problem in self.problems_of()
+        ]
 
     def presence(self) -> list[Presence]:
         return self.others

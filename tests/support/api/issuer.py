@@ -37,7 +37,9 @@ def raw_public_key(kid: str) -> bytes:
 
 def key_set(*kids: str) -> bytes:
     """Return a JWK set with these keys."""
-    keys = [{"kty": "OKP", "crv": "Ed25519", "x": b64(raw_public_key(kid)), "kid": kid} for kid in kids]
+    keys = [
+        {"kty": "OKP", "crv": "Ed25519", "x": b64(raw_public_key(kid)), "kid": kid} for kid in kids
+    ]
     return json.dumps({"keys": keys}).encode()
 
 
@@ -49,7 +51,9 @@ def token(role: str = "service", *, kid: str = "k1", **changes: Any) -> str:
     return jwt.encode(claims, signing_key(kid), "EdDSA", headers={"kid": kid})
 
 
-def build_raw_token(header: Mapping[str, Any], claims: Mapping[str, Any], secret: bytes | None) -> str:
+def build_raw_token(
+    header: Mapping[str, Any], claims: Mapping[str, Any], secret: bytes | None
+) -> str:
     """Build a token with any header, signed with HMAC-SHA256, or unsigned without `secret`."""
     signed = ".".join(b64(json.dumps(part).encode()) for part in (header, claims))
     mac = b"" if secret is None else hmac.new(secret, signed.encode(), hashlib.sha256).digest()
@@ -81,7 +85,9 @@ def forged_credentials() -> dict[str, list[str]]:
         "HS256 with the public key": [
             f"Bearer {build_raw_token({'alg': 'HS256', 'kid': 'k1'}, claims, raw_public_key('k1'))}"
         ],
-        "HS256 with its PEM": [f"Bearer {build_raw_token({'alg': 'HS256', 'kid': 'k1'}, claims, pem)}"],
+        "HS256 with its PEM": [
+            f"Bearer {build_raw_token({'alg': 'HS256', 'kid': 'k1'}, claims, pem)}"
+        ],
         "twice": [f"Bearer {valid_token}", f"Bearer {valid_token}"],
         "session": [f"Bearer {token('session')}"],
     }

@@ -8,7 +8,7 @@ import time
 
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.apps.records import App, app_key
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry, Stored
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, Stored
 from smartgw.state.interface import (
     ChangeCheck,
     ChangePlan,

@@ -5,7 +5,7 @@ from pathlib import Path
 from smartgw.base.settings.core import EncryptionConfig, Settings
 from smartgw.features.dns.records import ZoneHead, changed_zones
 from smartgw.features.dns.service import Nameserver
-from smartgw.state.desired import Stored
+from smartgw.state.config_state import Stored
 from smartgw.state.kinds import Record
 from tests.support.api.fakes import SETTINGS
 from tests.support.api.stores import MemoryStore

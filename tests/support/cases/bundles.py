@@ -25,7 +25,9 @@ def bundles(folder: Path) -> Iterator[Outcome]:
     cluster, current_marker = Cluster(manifest["cluster"], enrolled=1), None
     with ExitStack() as outer_stack, ExitStack() as gateway_stack:
         outer_stack.callback(cluster.stop)
-        for case in sorted(cases, key=lambda entry: (_generation_marker(entry), entry["reason"] is None)):
+        for case in sorted(
+            cases, key=lambda entry: (_generation_marker(entry), entry["reason"] is None)
+        ):
             if _generation_marker(case) != current_marker:
                 gateway_stack.close()
                 source = gateway_stack.enter_context(FileSource())
@@ -35,7 +37,9 @@ def bundles(folder: Path) -> Iterator[Outcome]:
                 (gateway.folder / "state/desired.generation").write_text(_generation_marker(case))
                 gateway.spawn()
             reason = source.verdict((folder / case["file"]).read_bytes())
-            current_marker = None if reason in (None, "missing_plugin") else _generation_marker(case)
+            current_marker = (
+                None if reason in (None, "missing_plugin") else _generation_marker(case)
+            )
             yield (
                 case["file"],
                 (case["verdict"], case["reason"]),

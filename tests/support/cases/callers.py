@@ -9,9 +9,16 @@ from typing import Any
 
 from smartgw.base.errors import ERROR_SPECS
 from smartgw.base.jwks import parse_keys
-from smartgw.features.apps.terms import read_access_policy
-from smartgw.proxy.auth.api_keys import ApiKey, parse_key_id, verify_key, scopes_allow
-from smartgw.proxy.auth.jwt import Issuer, Refusal, Role, authorize_consumer, verify_token, to_caller_refusal
+from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.proxy.auth.api_keys import ApiKey, parse_key_id, scopes_allow, verify_key
+from smartgw.proxy.auth.jwt import (
+    Issuer,
+    Refusal,
+    Role,
+    authorize_consumer,
+    to_caller_refusal,
+    verify_token,
+)
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal, may_use_model
 from smartgw.routing.credentials import extract_credential, without_keys
@@ -94,7 +101,11 @@ def tokens(folder: Path) -> Iterator[Outcome]:
         if isinstance(result, CallerRefusal):
             yield case_name(case), case["want"], {**client_error(result), "caller": None}
         else:
-            yield case_name(case), case["want"], {**client_error(None), "caller": [result.issuer, result.name]}
+            yield (
+                case_name(case),
+                case["want"],
+                {**client_error(None), "caller": [result.issuer, result.name]},
+            )
 
 
 def scopes(folder: Path) -> Iterator[Outcome]:
@@ -102,7 +113,9 @@ def scopes(folder: Path) -> Iterator[Outcome]:
     for case in lines(folder / "scopes.jsonl"):
         key, model = case["key"], case["model"]
         method, target = case["method"].encode(), case["target"].encode()
-        allowed = allows(tuple(key["apps"]), case["app"]) and scopes_allow(key["scopes"], method, target)
+        allowed = allows(tuple(key["apps"]), case["app"]) and scopes_allow(
+            key["scopes"], method, target
+        )
         consumer = ApiKey("", "", (), models=tuple(key["models"])).consumer
         allowed = allowed and (model is None or may_use_model(consumer, model))
         yield case_name(case), case["want"], 200 if allowed else 403

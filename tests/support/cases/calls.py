@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from smartgw.features.apps.terms import read_access_policy
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_operation
@@ -136,9 +136,13 @@ class BudgetSteps:
         if isinstance(charge, Refused):
             never_allowed = charge.wait is None
             actual |= (
-                {"never": True} if never_allowed else {"wait_ms": wait // 1_000, "retry_after": charge.wait}
+                {"never": True}
+                if never_allowed
+                else {"wait_ms": wait // 1_000, "retry_after": charge.wait}
             )
-        actual["left"] = dict(zip(self._limits, (left.remaining for left in charge.left), strict=True))
+        actual["left"] = dict(
+            zip(self._limits, (left.remaining for left in charge.left), strict=True)
+        )
         actual["reset"] = dict(zip(self._limits, (left.reset for left in charge.left), strict=True))
         return actual
 

@@ -13,11 +13,18 @@ from pathlib import Path
 from typing import Any
 
 from smartgw_certs import schedule
-from smartgw_certs.admission import Obstacle, RateLimitUsage, OrderCandidate, admit, skip_reason
-from smartgw_certs.caa import Caa, CaaLookup, CaaIssuer, CaaVerdict
+from smartgw_certs.admission import Obstacle, OrderCandidate, RateLimitUsage, admit, skip_reason
+from smartgw_certs.caa import Caa, CaaIssuer, CaaLookup, CaaVerdict
 from smartgw_certs.checks import CertificateRefused, load_certificate
-from smartgw_certs.choice import Certificate, CertificateIndex, choose
-from smartgw_certs.schedule import Failures, IssuedCertificate, Period, Step, NextAction, decide_retry
+from smartgw_certs.schedule import (
+    Failures,
+    IssuedCertificate,
+    NextAction,
+    Period,
+    Step,
+    decide_retry,
+)
+from smartgw_certs.selection import Certificate, CertificateIndex, choose
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
 
 NOW = 1_800_000_000
@@ -30,7 +37,9 @@ def schedules(folder: Path) -> Iterator[Outcome]:
     for case in lines(folder / "schedules.jsonl"):
         issued, window = case["certificate"], case.get("window")
         if issued is not None:
-            issued = IssuedCertificate(issued["id"], Period(issued["not_before"], issued["not_after"]))
+            issued = IssuedCertificate(
+                issued["id"], Period(issued["not_before"], issued["not_after"])
+            )
         failures = Failures(
             case.get("failures", 0), case.get("failed_at", 0), case.get("retry_after", 0)
         )
@@ -149,7 +158,11 @@ def answers(folder: Path) -> Iterator[Outcome]:
         summary = actual.action.value
         if actual.action is NextAction.RETRY_LATER:
             summary = f"after {actual.wait} s" if actual.wait else "by the row of waits"
-        yield f"{step} {kind}: {description}", [then, failed], [summary, "yes" if actual.failed else "no"]
+        yield (
+            f"{step} {kind}: {description}",
+            [then, failed],
+            [summary, "yes" if actual.failed else "no"],
+        )
 
 
 def sni(folder: Path) -> Iterator[Outcome]:
@@ -178,7 +191,9 @@ def checks(folder: Path) -> Iterator[Outcome]:
     for case in lines(folder / "checks.jsonl"):
         actual = "good"
         try:
-            load_certificate(case["chain"].encode(), base64.b64decode(case["key_b64"]), NOW, case["names"])
+            load_certificate(
+                case["chain"].encode(), base64.b64decode(case["key_b64"]), NOW, case["names"]
+            )
         except CertificateRefused as rejection:
             actual = rejection.reason.value
         yield _case_name(case), case["want"], actual

@@ -27,10 +27,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.support.cases.corpus_rules import Exchange, check_response_case, check_request_case
+from tests.support.cases.corpus_rules import Exchange, check_request_case, check_response_case
 from tests.support.gateway import BASE_DOMAIN, Cluster, Sidecar, wait_until
 from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_http import InvalidResponse, Downstream
+from tests.support.raw_http import Downstream, InvalidResponse
 from tests.support.servers import Nats
 from tests.support.tls import TlsDownstream, serving_https
 from tests.support.tunnel_hosts import DialingHost

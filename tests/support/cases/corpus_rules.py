@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.support.raw_http import RawResponse, InvalidResponse, Downstream
+from tests.support.raw_http import Downstream, InvalidResponse, RawResponse
 from tests.support.upstreams import Request
 
 Case = dict[str, Any]
@@ -46,7 +46,9 @@ def check_request_case(case: Case, exchange: Exchange) -> list[str]:
     failures = []
     count, final_statuses = len(exchange.requests), exchange.final_statuses
     if count > len(final_statuses) and count > 1:
-        failures.append(f"DESYNC: upstream saw {count} requests, client got {len(final_statuses)} responses")
+        failures.append(
+            f"DESYNC: upstream saw {count} requests, client got {len(final_statuses)} responses"
+        )
     elif any(b"/smuggled" in r.raw_target for r in exchange.requests):
         failures.append("follow-on request served after ambiguous framing")
     failures += [f"upstream got a malformed request: {error}" for error in exchange.errors[:1]]
@@ -77,7 +79,9 @@ def _check_outcome(case: Case, exchange: Exchange) -> list[str]:
             failures.append(f"status {final_statuses[0]}, allowed {allowed}")
     elif case["expect"] == "accept":
         if not final_statuses or any(code >= 400 for code in final_statuses):
-            failures.append(f"refused: {final_statuses[:2] or ('closed' if exchange.closed else 'no answer')}")
+            failures.append(
+                f"refused: {final_statuses[:2] or ('closed' if exchange.closed else 'no answer')}"
+            )
         if final_statuses and allowed and final_statuses[0] not in allowed:
             failures.append(f"status {final_statuses[0]}, allowed {allowed}")
     else:
@@ -111,7 +115,11 @@ def check_response_case(case: Case, client: Downstream, raw: bytes) -> tuple[lis
     for name in case.get("at_most_one", []):
         if len(response.header_values(name)) > 1:
             failures.append(f"{name} appears {len(response.header_values(name))} times")
-    if case.get("one_framing") and response.header_values("content-length") and response.header_values("transfer-encoding"):
+    if (
+        case.get("one_framing")
+        and response.header_values("content-length")
+        and response.header_values("transfer-encoding")
+    ):
         failures.append("two framings")
     if case.get("crlf_only") and re.search(rb"(?<!\r)\n|\r(?!\n)", response.head):
         failures.append("a bare CR or LF in the head")
@@ -126,7 +134,9 @@ def _check_body(case: Case, response: RawResponse, raw: bytes) -> list[str]:
     if not is_gateway_error and case["body"] is not None and response.body != case["body"].encode():
         failures.append(f"body {response.body[:60]!r}, wanted {case['body'][:60]!r}")
     if not is_gateway_error and (expected := case.get("raw_body")):
-        exact = raw.partition(b"\r\n\r\n")[2] if expected is True else str(expected).encode("latin1")
+        exact = (
+            raw.partition(b"\r\n\r\n")[2] if expected is True else str(expected).encode("latin1")
+        )
         if response.body != exact:
             failures.append(f"the body was modified: {response.body[:60]!r}")
     if case["end"] == "complete" and not response.complete:

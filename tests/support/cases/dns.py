@@ -240,7 +240,10 @@ def mismatches(case: Case, actual: Response) -> list[str]:
         ("additional", case.additional, actual.additional),
     ):
         if expected is not None and expected != actual_records:
-            found.append(f"{section} lacks {sorted(expected - actual_records)}, has {sorted(actual_records - expected)}")
+            found.append(
+                f"{section} lacks {sorted(expected - actual_records)}, has "
+                f"{sorted(actual_records - expected)}"
+            )
     return found
 
 
@@ -249,7 +252,9 @@ def run(cases: Iterable[Case], *backends: QueryBackend) -> tuple[int, int]:
     passed = failed = 0
     for case in cases:
         try:
-            failures = [mismatch for backend in backends for mismatch in mismatches(case, backend(case))]
+            failures = [
+                mismatch for backend in backends for mismatch in mismatches(case, backend(case))
+            ]
         except master.MasterRefused as refused:
             failures = [f"the zone is refused: {refused}"]
         passed, failed = passed + (not failures), failed + bool(failures)

@@ -13,7 +13,7 @@ from typing import Any
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.domains import lifecycle
-from smartgw.features.domains.lifecycle import ClaimState, ClaimLifecycle
+from smartgw.features.domains.lifecycle import ClaimLifecycle, ClaimState
 from smartgw.features.domains.names import NameRefused, canonical_domain
 from smartgw.features.domains.proofs import (
     PROVEN,
@@ -23,13 +23,13 @@ from smartgw.features.domains.proofs import (
     ProofFinding,
     ProofVerdict,
     cname_target,
+    combine_verdicts,
     delegation_name,
     delegation_target,
+    detect_misplaced,
     evaluate_resolver,
     evaluate_servers,
-    detect_misplaced,
     proof_file,
-    combine_verdicts,
     wrong_names,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
@@ -72,7 +72,9 @@ def txt(case: Mapping[str, Any]) -> ProofFinding:
         name: dns_answer({"TXT": t}).texts for name, t in case.get("elsewhere", {}).items()
     }
     queried_names = wrong_names(case["domain"], ZONE, DomainProof.TXT)
-    return detect_misplaced(case["token"], finding, {n: t for n, t in elsewhere.items() if n in queried_names})
+    return detect_misplaced(
+        case["token"], finding, {n: t for n, t in elsewhere.items() if n in queried_names}
+    )
 
 
 def alias(case: Mapping[str, Any]) -> ProofFinding:
@@ -83,7 +85,9 @@ def alias(case: Mapping[str, Any]) -> ProofFinding:
     start = dns_answer(case["dns"].get(name))
     queried_names, finding = AliasCheck(name, [target], RESERVED), None
     while finding is None:
-        finding = queried_names.feed({"ns1.example.com": dns_answer(case["dns"].get(queried_names.name))})
+        finding = queried_names.feed(
+            {"ns1.example.com": dns_answer(case["dns"].get(queried_names.name))}
+        )
     return queried_names.confirm(start) if finding == PROVEN else finding
 
 
@@ -123,9 +127,15 @@ def dns_answer(found: Mapping[str, Any] | None) -> DnsAnswer:
 def verdicts(folder: Path) -> Iterator[Outcome]:
     """7.6: The combined verdict of several clusters."""
     for proven_count, missing_count, unclear, quorum, expected, *_ in rows(folder / "verdicts.tsv"):
-        all_verdicts = [ProofVerdict.PROVEN] * int(proven_count) + [ProofVerdict.GONE] * int(missing_count)
+        all_verdicts = [ProofVerdict.PROVEN] * int(proven_count) + [ProofVerdict.GONE] * int(
+            missing_count
+        )
         all_verdicts += [ProofVerdict.UNCLEAR] * int(unclear)
-        yield f"{proven_count} {missing_count} {unclear} of {quorum}", expected, combine_verdicts(all_verdicts, int(quorum)).value
+        yield (
+            f"{proven_count} {missing_count} {unclear} of {quorum}",
+            expected,
+            combine_verdicts(all_verdicts, int(quorum)).value,
+        )
 
 
 def lifecycles(folder: Path) -> Iterator[Outcome]:
@@ -139,7 +149,9 @@ def lifecycles(folder: Path) -> Iterator[Outcome]:
             summary: dict[str, object] = {
                 "state": "none" if claim is None else claim.state.value,
                 "served": claim is not None and claim.served,
-                "next": None if claim is None or claim.next_check is None else int(claim.next_check),
+                "next": None
+                if claim is None or claim.next_check is None
+                else int(claim.next_check),
             }
             if step["does"] == "ask":
                 assert claim is not None
@@ -149,7 +161,9 @@ def lifecycles(folder: Path) -> Iterator[Outcome]:
         yield f"{case['id']} {case['why']}", expected, actual
 
 
-def apply_claim_step(claim: ClaimLifecycle | None, step: Mapping[str, Any], token: str) -> ClaimLifecycle | None:
+def apply_claim_step(
+    claim: ClaimLifecycle | None, step: Mapping[str, Any], token: str
+) -> ClaimLifecycle | None:
     """Apply one step to a claim."""
     now = step["at"]
     if step["does"] == "ask":
@@ -168,7 +182,9 @@ def contests(folder: Path) -> Iterator[Outcome]:
         vouched = proof == "vouched"
         holder = None
         if state != "none" and not vouched:
-            holder = ClaimLifecycle(ClaimState(state), True, 0.0, 0.0, "token", proof=DomainProof(proof))
+            holder = ClaimLifecycle(
+                ClaimState(state), True, 0.0, 0.0, "token", proof=DomainProof(proof)
+            )
         moves_domain = lifecycle.should_move(
             holder,
             ProofVerdict.GONE if seen == "-" else ProofVerdict(seen),

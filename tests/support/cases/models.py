@@ -13,8 +13,8 @@ from typing import Any, cast
 
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.counters import Counters
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.records import register
-from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.metering.data.extension import Metering
 from smartgw.proxy.auth.api_keys import ApiKey, api_key_digest, format_api_key
 from smartgw.proxy.proxy import Proxy

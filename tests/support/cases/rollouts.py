@@ -10,7 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.features.rollouts.data.traffic import VariantCount, has_new_rules
-from smartgw.features.rollouts.machine import ROLLOUT_ACTIONS, ActionRejected, RolloutMachine, initial_progress
+from smartgw.features.rollouts.machine import (
+    ROLLOUT_ACTIONS,
+    ActionRejected,
+    RolloutMachine,
+    initial_progress,
+)
 from smartgw.features.rollouts.records import WaveStatus
 from smartgw.features.rollouts.strategy import Strategy
 from tests.support.cases.domains import Outcome, lines, run
@@ -44,7 +49,9 @@ def rollouts(folder: Path) -> Iterator[Outcome]:
     """16.10 to 16.15: The state after each event, and which gateways have the new rules."""
     for case in map(translate_fields, lines(folder / "rollouts.jsonl")):
         strategy = Strategy(**{name: case[name] for name in Strategy.model_fields if name in case})
-        progress = initial_progress(case["rollout"], strategy, case["gateways"], case["generation"], 0)
+        progress = initial_progress(
+            case["rollout"], strategy, case["gateways"], case["generation"], 0
+        )
         for number, step in enumerate(case["steps"], 1):
             machine = RolloutMachine(strategy, progress, progress.generation, step["at"])
             rejection = apply_event(machine, step, case.get("author", "author"))

@@ -172,7 +172,9 @@ def requests(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
         )
 
 
-def outcome(gateway: RouteGateway, response: RawResponse, line: Mapping[str, Any]) -> dict[str, Any]:
+def outcome(
+    gateway: RouteGateway, response: RawResponse, line: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return the outcome of a request in the format of the case files."""
     entries_by_id: dict[str, Any] = {"route": line["route"], "status": response.status}
     if actual := response.header("x-got"):
@@ -190,7 +192,11 @@ def writes(gateway: RouteGateway, folder: Path) -> Iterator[Outcome]:
             at, wanted = body["error"]["pointer"], case["at"]
             yield json.dumps(case), wanted, wanted if at.startswith(wanted or "no fault") else at
         else:
-            hidden = {advice["route"]: advice["hidden_by"] for advice in body["advice"] if advice["hidden_by"]}
+            hidden = {
+                advice["route"]: advice["hidden_by"]
+                for advice in body["advice"]
+                if advice["hidden_by"]
+            }
             yield json.dumps(case), (case["at"], case.get("hidden")), (None, hidden)
 
 

@@ -25,12 +25,12 @@ from smartgw.features.metering.data.salts import salts_of
 from smartgw.features.tunnels.admission import TunnelTrust, authorize_handshake
 from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw.routing.clusters.retries import RULES, Failure, Replay, RequestKind, may_retry
-from smartgw.routing.model_catalog import Deployment, AppAvailability, candidates
+from smartgw.routing.model_catalog import AppAvailability, Deployment, candidates
 from smartgw.routing.tunnels import HandshakeNonce
 from smartgw_hosts.http.heads import PASS, Bounds, HeaderClassifier, parse_request
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from smartgw_hosts.tunnel.opening import HandshakeRefused, handshake_length, read_handshake
+from smartgw_hosts.tunnel.handshake import HandshakeRefused, handshake_length, read_handshake
 from tests.support.cases.domains import Outcome, Part, lines, rows, run
 from tests.support.cases.former_names import translate_handshake
 from tests.support.cases.models import Catalogs
@@ -72,7 +72,9 @@ def handshake_response(gateway: Mapping[str, Any], request: bytes) -> dict[str, 
     try:
         length = handshake_length(parse_request(head, _NAMES, Bounds()))
         handshake = read_handshake(rest, length)
-        admission = authorize_handshake(handshake, nonce, tunnel_trust(gateway), _NOW, gateway["now"])
+        admission = authorize_handshake(
+            handshake, nonce, tunnel_trust(gateway), _NOW, gateway["now"]
+        )
     except HandshakeRefused as refused:
         return {"status": refused.status, "reason": refused.reason.value}
     response: dict[str, Any] = {"status": 101, "apps": [*admission.apps]}
@@ -93,7 +95,12 @@ def tunnel_trust(gateway: Mapping[str, Any]) -> TunnelTrust:
     }
     tokens = {
         entry["id"]: EnrollmentToken(
-            entry["id"], entry["sha256"], tuple(entry["apps"]), entry["uses"], entry["expires"], entry["prefix"]
+            entry["id"],
+            entry["sha256"],
+            tuple(entry["apps"]),
+            entry["uses"],
+            entry["expires"],
+            entry["prefix"],
         )
         for entry in gateway["tokens"]
     }
@@ -149,7 +156,9 @@ def callers(folder: Path) -> Iterator[Outcome]:
         yield f"{case['id']}: {case['why']}", expected, actual
 
 
-def _handshake_status(limit: HandshakeLimiter, now: float, address: str, kind: str) -> int | list[int]:
+def _handshake_status(
+    limit: HandshakeLimiter, now: float, address: str, kind: str
+) -> int | list[int]:
     """Return the status of a handshake, with Retry-After for a 429."""
     caller = client_ip_key(address)
     wait = limit.wait(caller, now, known=kind != "stranger")
@@ -209,7 +218,11 @@ def models(folder: Path) -> Iterator[Outcome]:
     async def run_calls() -> list[Outcome]:
         gateway = Catalogs(json.loads((folder / "catalogues.json").read_text()))
         return [
-            (f"{case['id']}: {case['why']}", case["answer"], _normalize_result(case, gateway.call(case)))
+            (
+                f"{case['id']}: {case['why']}",
+                case["answer"],
+                _normalize_result(case, gateway.call(case)),
+            )
             for case in lines(folder / "models.jsonl")
         ]
 

@@ -306,7 +306,9 @@ def parse_tool_output(text: str) -> list[ToolOutput]:
 def run_query(words: Sequence[str], port: int) -> list[ToolOutput]:
     """Run a command against a loopback port."""
     tool, *rest = words
-    timeout_flags = ("-r", "+tries=1", "+timeout=2") if tool == "dig" else ("+retry=0", "+timeout=2")
+    timeout_flags = (
+        ("-r", "+tries=1", "+timeout=2") if tool == "dig" else ("+retry=0", "+timeout=2")
+    )
     argv = [find_binary(tool, f"SMARTGW_TEST_{tool.upper()}"), "@127.0.0.1", "-p", str(port)]
     process = subprocess.run(
         [*argv, *timeout_flags, *rest],
@@ -324,11 +326,17 @@ def differences(
     """Yield the sections in which the responses to a command differ."""
     empty_output = ToolOutput({})
     for number in range(max(len(theirs), len(ours))):
-        their_output, our_output = (both[number] if number < len(both) else empty_output for both in (theirs, ours))
+        their_output, our_output = (
+            both[number] if number < len(both) else empty_output for both in (theirs, ours)
+        )
         for part in PARTS:
             if their_output[part] != our_output[part]:
                 yield Difference(
-                    words, part, their_output[part] - our_output[part], our_output[part] - their_output[part], (their_output, our_output)
+                    words,
+                    part,
+                    their_output[part] - our_output[part],
+                    our_output[part] - their_output[part],
+                    (their_output, our_output),
                 )
 
 
@@ -361,7 +369,11 @@ def _has_arguments(difference: Difference, *words: str) -> bool:
 
 def _only_knot_adds_options(difference: Difference) -> bool:
     """Return whether only Knot's response includes these EDNS options."""
-    return difference.part == "edns" and not difference.ours and all(_EXTRA_EDNS_OPTIONS.match(line) for line in difference.theirs)
+    return (
+        difference.part == "edns"
+        and not difference.ours
+        and all(_EXTRA_EDNS_OPTIONS.match(line) for line in difference.theirs)
+    )
 
 
 EXPECTED_DIFFERENCES = (
@@ -369,27 +381,48 @@ EXPECTED_DIFFERENCES = (
     ExpectedDifference("NSID and EXPIRE", _only_knot_adds_options),
     ExpectedDifference(
         "a cookie that is asked for first",
-        lambda difference: difference.part == "said" and all("cookie" in line.lower() for line in difference.theirs),
+        lambda difference: (
+            difference.part == "said"
+            and all("cookie" in line.lower() for line in difference.theirs)
+        ),
     ),
     ExpectedDifference(
         "a query without a question but with a cookie",
         lambda difference: _has_arguments(difference, "+header-only"),
     ),
-    ExpectedDifference("a malformed client subnet", lambda difference: _has_arguments(difference, "+ednsopt=8:abcd")),
+    ExpectedDifference(
+        "a malformed client subnet",
+        lambda difference: _has_arguments(difference, "+ednsopt=8:abcd"),
+    ),
     ExpectedDifference(
         "NOTIFY and UPDATE",
         lambda difference: (
-            _has_arguments(difference, "+opcode=notify") or _has_arguments(difference, "+opcode=update") or _has_arguments(difference, "NOTIFY=1")
+            _has_arguments(difference, "+opcode=notify")
+            or _has_arguments(difference, "+opcode=update")
+            or _has_arguments(difference, "NOTIFY=1")
         ),
     ),
-    ExpectedDifference("ANY over UDP", lambda difference: "ANY" in difference.words and not _has_arguments(difference, "+tcp")),
-    ExpectedDifference("ANY below a DNAME or at an alias", lambda difference: _has_arguments(difference, "ANY", "+tcp")),
+    ExpectedDifference(
+        "ANY over UDP",
+        lambda difference: "ANY" in difference.words and not _has_arguments(difference, "+tcp"),
+    ),
+    ExpectedDifference(
+        "ANY below a DNAME or at an alias",
+        lambda difference: _has_arguments(difference, "ANY", "+tcp"),
+    ),
     ExpectedDifference(
         "transfers without a key",
-        lambda difference: any(word in difference.words for word in ("AXFR", "IXFR=1")) and difference.part != "tsig",
+        lambda difference: (
+            any(word in difference.words for word in ("AXFR", "IXFR=1"))
+            and difference.part != "tsig"
+        ),
     ),
-    ExpectedDifference("types that are for messages", lambda difference: not _META.isdisjoint(difference.words)),
-    ExpectedDifference("CH", lambda difference: _has_arguments(difference, "TXT") and ("CH" in difference.words)),
+    ExpectedDifference(
+        "types that are for messages", lambda difference: not _META.isdisjoint(difference.words)
+    ),
+    ExpectedDifference(
+        "CH", lambda difference: _has_arguments(difference, "TXT") and ("CH" in difference.words)
+    ),
 )
 
 # These differences occur in almost every response.
@@ -412,21 +445,40 @@ def main(argv: Sequence[str]) -> int:
         for words in commands(args.patterns):
             query_count += 1
             reasons: set[str | None] = set()
-            for difference in differences(words, run_query(words, knot.port), run_query(words, wire.port)):
-                reason = next((expected.label for expected in EXPECTED_DIFFERENCES if expected.applies(difference)), None)
+            for difference in differences(
+                words, run_query(words, knot.port), run_query(words, wire.port)
+            ):
+                reason = next(
+                    (
+                        expected.label
+                        for expected in EXPECTED_DIFFERENCES
+                        if expected.applies(difference)
+                    ),
+                    None,
+                )
                 reasons.add(reason)
                 if reason is not None:
                     used[reason] += 1
                     continue
                 found += 1
-                print(f"{shlex.join(words)}: {difference.part}: theirs {_format_lines(difference.theirs)}")
+                print(
+                    f"{shlex.join(words)}: {difference.part}: theirs "
+                    f"{_format_lines(difference.theirs)}"
+                )
                 print(f"    ours {_format_lines(difference.ours)}")
             same += reasons <= COMMON_DIFFERENCES
-    unused = [expected.label for expected in EXPECTED_DIFFERENCES if not used[expected.label] and not args.patterns]
+    unused = [
+        expected.label
+        for expected in EXPECTED_DIFFERENCES
+        if not used[expected.label] and not args.patterns
+    ]
     for label in unused:
         print(f"expected difference no longer occurs: {label}")
     print(f"meant: {dict(used)}")
-    print(f"{query_count} commands, {same} identical except for {' and '.join(sorted(COMMON_DIFFERENCES))}")
+    print(
+        f"{query_count} commands, {same} identical except for "
+        f"{' and '.join(sorted(COMMON_DIFFERENCES))}"
+    )
     print(f"{found} unexpected differences")
     return 1 if found or unused else 0
 

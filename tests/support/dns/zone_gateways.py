@@ -9,7 +9,7 @@ from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.features.dns.catalog import Version, Zones
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.dns.store import ZoneStore
-from smartgw.state.desired import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import Conflict
 from smartgw_dns.zones.catalog import Catalog
 from smartgw_dns.zones.edits import Change, edit

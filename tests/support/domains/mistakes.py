@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.domains import hints
 from smartgw.features.domains.hints import ProofRecord
-from smartgw.features.domains.prober import ProofProber, CheckResult
+from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw.features.domains.proofs import DomainProof, ProofFailure
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.zones.catalog import Catalog

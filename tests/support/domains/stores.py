@@ -3,7 +3,7 @@
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.records import DomainClaim, DomainProber
 from smartgw.features.domains.service import DomainWatcher
-from smartgw.state.desired import StateDiff, Stored
+from smartgw.state.config_state import StateDiff, Stored
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import Record, key_of, kind_of
 from tests.support.api.stores import MemoryStore

@@ -21,7 +21,7 @@ from smartgw.proxy.auth.jwt import Issuer, Role, extract_bearer_token, verify_to
 from smartgw.proxy.sticky import StickySessions, strip_gateway_cookies
 from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode
 from smartgw.transport.headers import request_names
 from smartgw_dns.respond import Responder
@@ -39,7 +39,7 @@ from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.costly_inputs import APP, OWN, Input, request
 from tests.support.fuzzing.dns import made_responder
 from tests.support.gateway import Cluster, Config, Gateway, identity_of
-from tests.support.raw_http import InvalidResponse, Downstream
+from tests.support.raw_http import Downstream, InvalidResponse
 from tests.support.upstreams import Connection
 
 load_kinds()
@@ -267,7 +267,9 @@ def tokens(keys: KeySet) -> Called:
     issuers = {"i": Issuer("i", "a", frozenset((Role.SERVICE,)), keys)}
 
     def work(value: bytes) -> None:
-        verify_token(extract_bearer_token([value.decode("latin-1")]), issuers, now=time.time(), skew=30)
+        verify_token(
+            extract_bearer_token([value.decode("latin-1")]), issuers, now=time.time(), skew=30
+        )
 
     return Called(work)
 

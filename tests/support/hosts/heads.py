@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from smartgw_hosts.http.heads import (
+    CAPTURED,
     DROP,
     MARK,
-    CAPTURED,
     PASS,
     Bounds,
     HeaderClassifier,

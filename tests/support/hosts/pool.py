@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.messages import RejectionReason, MessageKind, SignedMessage
+from smartgw_hosts.protocol.messages import MessageKind, RejectionReason, SignedMessage
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import (
     Action,
@@ -41,7 +41,10 @@ class PoolDriver:
     """Drives a pool the way its listener does. The wall clock follows the monotonic clock."""
 
     def __init__(
-        self, *enrollments: Enrollment, settings: PoolSettings | None = None, wall: float = WALL_CLOCK_START
+        self,
+        *enrollments: Enrollment,
+        settings: PoolSettings | None = None,
+        wall: float = WALL_CLOCK_START,
     ) -> None:
         self.pool = Pool(CLUSTER, settings)
         self.wall = wall
@@ -71,7 +74,9 @@ class PoolDriver:
         assert record is not None
         return record
 
-    def assert_rejected(self, message: SignedMessage, reason: RejectionReason, now: float = 0.0) -> None:
+    def assert_rejected(
+        self, message: SignedMessage, reason: RejectionReason, now: float = 0.0
+    ) -> None:
         """Assert that the message is counted under `reason` and changes nothing."""
         records, count = self.pool.records(), self.pool.counters[reason]
         (ignored,) = self.receive(message, now)

@@ -26,7 +26,13 @@ from smartgw_hosts.registry.records import (
     Update,
     Verify,
 )
-from tests.support.hosts.bus_messages import CLUSTER, WALL_CLOCK_START, SimulatedHost, identity_of, signed
+from tests.support.hosts.bus_messages import (
+    CLUSTER,
+    WALL_CLOCK_START,
+    SimulatedHost,
+    identity_of,
+    signed,
+)
 
 LEASE_SECONDS = 15.0
 SETTINGS = PoolSettings(max_provisional=2, unhealthy_ttl=60.0)
@@ -95,7 +101,9 @@ class PoolMachine(RuleBasedStateMachine):
         for action in actions:
             if isinstance(action, Verify):
                 assert action.ticket not in self.issued
-                self.issued[action.ticket] = IssuedChallenge(action, self.health_epochs[action.host_id])
+                self.issued[action.ticket] = IssuedChallenge(
+                    action, self.health_epochs[action.host_id]
+                )
         return actions
 
     def deliver(self, message: SignedMessage, now: float, wall_ms: int) -> list[Action]:
@@ -106,10 +114,14 @@ class PoolMachine(RuleBasedStateMachine):
         checked_message = message if key is None else message.try_key(key)
         original_pool = self.pool
         return self.apply_event(
-            lambda pool: pool.receive(checked_message if pool is original_pool else message, now, wall_ms)
+            lambda pool: pool.receive(
+                checked_message if pool is original_pool else message, now, wall_ms
+            )
         )
 
-    def track_transition(self, host_id: str, before: HostRecord | None, after: HostRecord | None) -> None:
+    def track_transition(
+        self, host_id: str, before: HostRecord | None, after: HostRecord | None
+    ) -> None:
         if after is None:
             self.last.pop(host_id, None)
             self.last_heard_at.pop(host_id, None)
@@ -140,7 +152,10 @@ class PoolMachine(RuleBasedStateMachine):
                 del view[action.host_id]
             elif isinstance(action, Verify):
                 # An expired enrollment takes effect on the next tick, well within 2 s.
-                record, entry = after[action.host_id], self.active_enrollment(action.host_id, self.last_tick)
+                record, entry = (
+                    after[action.host_id],
+                    self.active_enrollment(action.host_id, self.last_tick),
+                )
                 assert entry is not None, "1.4: an unenrolled host is never dialed"
                 assert action.key == entry.key == record.key
                 assert action.address in (record.address, record.pending_address)
@@ -149,13 +164,17 @@ class PoolMachine(RuleBasedStateMachine):
                         "N04: the new address is challenged"
                     )
         without_verified_at = partial(replace, verified_at=None)
-        assert {k: without_verified_at(v) for k, v in view.items()} == {k: without_verified_at(v) for k, v in after.items()}
+        assert {k: without_verified_at(v) for k, v in view.items()} == {
+            k: without_verified_at(v) for k, v in after.items()
+        }
 
     def active_enrollment(self, host_id: str, at: float) -> Enrollment | None:
         entry = self.list.get(host_id)
         if entry is None or entry.cluster != CLUSTER:
             return None
-        return None if entry.expires is not None and entry.expires <= WALL_CLOCK_START + at else entry
+        return (
+            None if entry.expires is not None and entry.expires <= WALL_CLOCK_START + at else entry
+        )
 
     def publish(self, message: SignedMessage, delay: float = 0.0) -> None:
         """Deliver a correctly signed message and compare the result with the model."""
@@ -247,7 +266,9 @@ class PoolMachine(RuleBasedStateMachine):
         simulated_host = self.simulated_hosts[host_id]
         if identity_of(key) is simulated_host.identity or key == (simulated_host.signer or host_id):
             return
-        message = replace(simulated_host, boot=simulated_host.boot + boots, sequence=500).message(kind, self.now)
+        message = replace(simulated_host, boot=simulated_host.boot + boots, sequence=500).message(
+            kind, self.now
+        )
         record = self.pool.record(host_id)
         entry = self.active_enrollment(host_id, self.now)
         bound = entry.key if entry is not None else record.key if record is not None else None
@@ -307,7 +328,9 @@ class PoolMachine(RuleBasedStateMachine):
         elif proof is Proof.OK:
             if before.state is not HostState.HEALTHY and after.state is HostState.HEALTHY:
                 held = self.disconnected_since is not None or now < self.held_until
-                assert held or now < self.last_heard_at[host_id] + LEASE_SECONDS, "1.5: and lease fresh"
+                assert held or now < self.last_heard_at[host_id] + LEASE_SECONDS, (
+                    "1.5: and lease fresh"
+                )
             if (after.state, after.address) == (HostState.HEALTHY, address):
                 self.proven[host_id] = (address, issued.verify.key.value)
         elif address == before.pending_address:
@@ -356,7 +379,8 @@ class PoolMachine(RuleBasedStateMachine):
                 if record.state is HostState.PROVISIONAL:
                     assert self.last_heard_at[record.host_id] > now - SETTINGS.provisional_ttl
                 assert record.state is HostState.HEALTHY or (
-                    max(self.last_heard_at[record.host_id], record.since) > now - SETTINGS.unhealthy_ttl
+                    max(self.last_heard_at[record.host_id], record.since)
+                    > now - SETTINGS.unhealthy_ttl
                 )
 
     @rule()

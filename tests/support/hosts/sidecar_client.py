@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from smartgw_hosts.protocol import challenge
-from tests.support.hosts.challenges import new_challenge, is_valid_proof
+from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.raw_http import Downstream
 from tests.support.upstreams import (
@@ -17,7 +17,9 @@ GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
 
 
 @contextmanager
-def app_with_sidecar(script: Script = serve, connections: int = 100) -> Iterator[tuple[Upstream, RunningSidecar]]:
+def app_with_sidecar(
+    script: Script = serve, connections: int = 100
+) -> Iterator[tuple[Upstream, RunningSidecar]]:
     """Run an app with a sidecar in front of it."""
     app = Upstream(script)
     try:

@@ -66,7 +66,8 @@ class RunningSidecar:
     def wait_for_deadline(self, seconds: float) -> None:
         """Wait until reads have extended each connection's deadline to about `seconds` from now."""
         wait_until(
-            lambda: seconds - 5 <= self._seconds_left() <= seconds, description=f"a deadline in {seconds} s"
+            lambda: seconds - 5 <= self._seconds_left() <= seconds,
+            description=f"a deadline in {seconds} s",
         )
 
     def _seconds_left(self) -> float:

@@ -17,7 +17,7 @@ from smartgw_hosts.http.heads import PASS, Bounds, HeaderClassifier, parse_reque
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
-from smartgw_hosts.tunnel.opening import NONCE_BYTES, Greeting, handshake_length, read_handshake
+from smartgw_hosts.tunnel.handshake import NONCE_BYTES, Greeting, handshake_length, read_handshake
 from tests.support.http2 import Http2Client
 from tests.support.raw_http import Downstream
 from tests.support.servers import PATIENCE
@@ -85,7 +85,9 @@ class FakeTunnelGateway:
             assert accepted.receive()
         handshake = read_handshake(bytes(accepted.buffer), length)
         accepted.buffer.clear()
-        admission = authorize_handshake(handshake, HandshakeNonce(greeting.nonce, 0.0), TRUST, 0.0, time.time())
+        admission = authorize_handshake(
+            handshake, HandshakeNonce(greeting.nonce, 0.0), TRUST, 0.0, time.time()
+        )
         self.admissions.append(admission)
         return accepted, admission
 

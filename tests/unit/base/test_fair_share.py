@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.fair_share import MemoryPressure, connection_limits, can_acquire_share
+from smartgw.base.fair_share import MemoryPressure, can_acquire_share, connection_limits
 
 
 def fill(limit: int, holders: int) -> list[int]:
@@ -21,7 +21,8 @@ def fill(limit: int, holders: int) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("limit", "holders", "expected_share"), [(100, 1, 50), (90, 2, 30), (100, 3, 25), (1000, 9, 100)]
+    ("limit", "holders", "expected_share"),
+    [(100, 1, 50), (90, 2, 30), (100, 3, 25), (1000, 9, 100)],
 )
 def test_greedy_holders_leave_one_share_free(limit: int, holders: int, expected_share: int) -> None:
     """3.11: one app or caller cannot exhaust a shared resource."""

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.base.encryption import DecryptionError, Encryptor, load_encryptor
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import DecryptionError, Encryptor, load_encryptor
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import seed_file
 
@@ -64,6 +64,9 @@ def test_cluster_identity_is_the_default_encryption_key(tmp_path: Path) -> None:
 
     identity, encryption_key = seed_file(tmp_path / "a", "a"), seed_file(tmp_path / "b", "b")
     assert sealed_by() is None
-    both = {"identity": {"seed_file": str(identity)}, "encryption": {"key_file": str(encryption_key)}}
+    both = {
+        "identity": {"seed_file": str(identity)},
+        "encryption": {"key_file": str(encryption_key)},
+    }
     assert sealed_by(identity=both["identity"]) != sealed_by(**both)
     assert sealed_by(**both) == sealed_by(vault=both["vault"])

@@ -4,15 +4,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_certs.caa import Caa, CaaLookup, CaaIssuer, CaaVerdict
+from smartgw_certs.caa import Caa, CaaIssuer, CaaLookup, CaaVerdict
 from smartgw_certs.schedule import (
     DAY,
     MAX_RETRY_DELAY,
     MIN_RETRY_DELAY,
     Failures,
     IssuedCertificate,
-    Period,
     NextAction,
+    Period,
     decide_retry,
     next_attempt,
     renewal_time,

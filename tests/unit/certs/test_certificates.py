@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from smartgw_certs.checks import RejectionReason, CertificateRefused, load_certificate
-from smartgw_certs.choice import Certificate, CertificateIndex, choose
-from smartgw_certs.local import new_local_ca, key_to_pem, load_local_ca
+from smartgw_certs.checks import CertificateRefused, RejectionReason, load_certificate
+from smartgw_certs.local import key_to_pem, load_local_ca, new_local_ca
+from smartgw_certs.selection import Certificate, CertificateIndex, choose
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "certificates"
@@ -104,11 +104,13 @@ def test_corrupt_certificate_is_rejected(part: bytes, other: bytes) -> None:
 def test_a_damaged_rsa_key_is_refused(number: str) -> None:
     """9.7: the check skips primality tests, which would block the gateway for a second."""
     private_numbers = rsa.generate_private_key(65_537, 1_024).private_numbers()
-    numbers = {name: getattr(private_numbers, name) for name in ("p", "q", "d", "dmp1", "dmq1", "iqmp")}
+    numbers = {
+        name: getattr(private_numbers, name) for name in ("p", "q", "d", "dmp1", "dmq1", "iqmp")
+    }
     numbers[number] ^= 1 << 40
-    damaged = rsa.RSAPrivateNumbers(**numbers, public_numbers=private_numbers.public_numbers).private_key(
-        unsafe_skip_rsa_key_validation=True
-    )
+    damaged = rsa.RSAPrivateNumbers(
+        **numbers, public_numbers=private_numbers.public_numbers
+    ).private_key(unsafe_skip_rsa_key_validation=True)
     chain, _ = TEST_CA.sign(["a.example.com"], NOW)
     with pytest.raises(CertificateRefused, match="RSA private key is corrupt"):
         load_certificate(chain, key_to_pem(damaged), NOW)

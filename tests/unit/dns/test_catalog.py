@@ -26,7 +26,9 @@ def test_adding_and_removing_zones() -> None:
     assert ask("x.a.z. A", *original) == "NXDOMAIN | AA | ^a.z. SOA 60"
     assert ask("x.a.z. A", *updated) == "NXDOMAIN | AA | ^z. SOA 60"
     assert original.zones.size == 2
-    assert updated.changed(removed=[wire("nobody."), wire("z.")]).lookup(dns.name.root, 1).rcode == 5
+    assert (
+        updated.changed(removed=[wire("nobody."), wire("z.")]).lookup(dns.name.root, 1).rcode == 5
+    )
 
 
 def test_root_zone_matches_every_name() -> None:

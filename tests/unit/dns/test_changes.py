@@ -126,9 +126,15 @@ def test_names_in_a_nested_zone_are_unaffected() -> None:
 def test_large_write_report_is_truncated() -> None:
     """8.6: The list of changes is bounded and flagged as incomplete."""
     before = zone("")
-    written = [set_record(f"a{n}.b{n}.z.", "A", "192.0.2.1") for n in range(MAX_LISTED_DIFFERENCES + 1)]
+    written = [
+        set_record(f"a{n}.b{n}.z.", "A", "192.0.2.1") for n in range(MAX_LISTED_DIFFERENCES + 1)
+    ]
     found = compare(before, edit(before, written), written)
-    assert (len(found.own), len(found.others), found.complete) == (MAX_LISTED_DIFFERENCES, MAX_LISTED_DIFFERENCES, False)
+    assert (len(found.own), len(found.others), found.complete) == (
+        MAX_LISTED_DIFFERENCES,
+        MAX_LISTED_DIFFERENCES,
+        False,
+    )
 
 
 def test_alias_chains_are_reported_up_to_the_lookup_limit() -> None:
@@ -137,7 +143,9 @@ def test_alias_chains_are_reported_up_to_the_lookup_limit() -> None:
     before = zone(text + "d500 A 192.0.2.1\n")
     for name in ("a.d", "c"):
         written = set_record(f"{name}500.z.", "A", "192.0.2.1")
-        expected = [f"{name}{n}.z. A follows {name}{n}.z." for n in range(500 - MAX_ALIAS_STEPS, 500)]
+        expected = [
+            f"{name}{n}.z. A follows {name}{n}.z." for n in range(500 - MAX_ALIAS_STEPS, 500)
+        ]
         assert effects(before, written) == expected
 
 

@@ -18,9 +18,7 @@ def make_cookie(now: int = NOW) -> bytes:
 
 
 @given(st.binary(min_size=8, max_size=8), st.binary(max_size=39), st.integers(0, (1 << 32) - 1))
-def test_cookie_is_bound_to_the_client_address(
-    client: bytes, address: bytes, now: int
-) -> None:
+def test_cookie_is_bound_to_the_client_address(client: bytes, address: bytes, now: int) -> None:
     """8.4: a server cookie has 16 octets, and its version and time first (RFC 9018 4.2, 4.3)."""
     cookie = server_cookie(SECRET, client, address, now)
     assert len(cookie) == SERVER_BYTES
@@ -32,7 +30,11 @@ def test_cookie_is_bound_to_the_client_address(
 
 def test_cookie_validity_window() -> None:
     """8.4: a cookie is valid for an hour, with five minutes of skew (RFC 9018 4.3)."""
-    accepted = [age for age in range(-400, 3_700) if is_valid_cookie(SECRET, make_cookie(), CLIENT_ADDRESS, NOW + age)]
+    accepted = [
+        age
+        for age in range(-400, 3_700)
+        if is_valid_cookie(SECRET, make_cookie(), CLIENT_ADDRESS, NOW + age)
+    ]
     assert (accepted[0], accepted[-1], len(accepted)) == (-300, 3_600, 3_901)
 
 

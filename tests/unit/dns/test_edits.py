@@ -72,7 +72,9 @@ def test_a_change_that_breaks_a_rule_is_refused(name: str, rrset: RRset, reason:
     assert str(refused.value).startswith(name)
 
 
-@pytest.mark.parametrize(("rdtype", "reason"), [(6, ZoneRule.SOA_MISSING), (2, ZoneRule.NS_MISSING)])
+@pytest.mark.parametrize(
+    ("rdtype", "reason"), [(6, ZoneRule.SOA_MISSING), (2, ZoneRule.NS_MISSING)]
+)
 def test_apex_keeps_its_soa_and_ns_records(rdtype: int, reason: ZoneRule) -> None:
     """8.6: apex keeps its SOA and NS records."""
     with pytest.raises(EditRefused) as refused:

@@ -5,7 +5,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns.zones.catalog import MAX_ALIAS_STEPS, Catalog
-from smartgw_dns.zones.zone import ASTERISK, CNAME, DNAME, NS, MatchKind, Zone, parent, label_offsets
+from smartgw_dns.zones.zone import (
+    ASTERISK,
+    CNAME,
+    DNAME,
+    NS,
+    MatchKind,
+    Zone,
+    label_offsets,
+    parent,
+)
 from tests.support.dns.reported_cases import REPORTS, SOA
 from tests.support.dns.zones import NAMES, TYPES, ask, look, wire, zone, zones
 

@@ -10,7 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns.zones import master
-from smartgw_dns.zones.edits import MAX_TYPES_PER_NAME, Change, EditRefused, ZoneRule, build, difference
+from smartgw_dns.zones.edits import (
+    MAX_TYPES_PER_NAME,
+    Change,
+    EditRefused,
+    ZoneRule,
+    build,
+    difference,
+)
 from smartgw_dns.zones.master import MAX_GENERATED_RECORDS, MasterRefused, rdata_text
 from smartgw_dns.zones.zone import RRset, Zone
 from tests.support.dns.zones import ORIGIN, apex, wire, zones

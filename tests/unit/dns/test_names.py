@@ -5,16 +5,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_dns.zones.zone import name_of, order, parent, label_offsets, text_of, wire_of, within
+from smartgw_dns.zones.zone import label_offsets, name_of, order, parent, text_of, wire_of, within
 
 LABELS = st.lists(st.binary(min_size=1, max_size=63), max_size=3)
 NAMES = LABELS.map(lambda labels: dns.name.Name([*labels, b""]))
 
 
 @given(NAMES, NAMES)
-def test_wire_format_matches_dnspython(
-    first: dns.name.Name, second: dns.name.Name
-) -> None:
+def test_wire_format_matches_dnspython(first: dns.name.Name, second: dns.name.Name) -> None:
     """8.3: Names may contain any octets; case is preserved but ignored."""
     wire = wire_of(first)
     assert wire == first.to_wire()

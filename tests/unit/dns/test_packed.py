@@ -67,9 +67,7 @@ def test_pack_round_trip(writes: Sequence[Change]) -> None:
 
 
 @given(st.lists(changes(), min_size=1, max_size=6), st.integers(0, 1))
-def test_changed_chunks_reproduce_the_new_zone(
-    writes: Sequence[Change], spread: int
-) -> None:
+def test_changed_chunks_reproduce_the_new_zone(writes: Sequence[Change], spread: int) -> None:
     """8.6: another gateway rebuilds the same zone from the changed chunks."""
     before = large_zone(2_500 if spread else 3)
     packed = pack(before)
@@ -81,7 +79,11 @@ def test_changed_chunks_reproduce_the_new_zone(
     touched = {write.owner.lower() for write in writes} | {ORIGIN}
     changed = repack(packed, chunk_reader(packed), after, touched)
     current = merged(packed, changed)
-    assert current.size == pack(after).size == len(current.lead) + sum(map(len, current.shards.values()))
+    assert (
+        current.size
+        == pack(after).size
+        == len(current.lead) + sum(map(len, current.shards.values()))
+    )
     assert content(unpack(current)) == content(after)
     assert len(changed.shards) <= len(touched)
     changes = [*difference(packed.lead, changed.lead)]

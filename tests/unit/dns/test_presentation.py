@@ -9,9 +9,9 @@ import pytest
 from smartgw_dns import doh_json as shown_module
 from smartgw_dns.doh_json import (
     answer_json,
+    cache_seconds,
     difference_json,
     differences_json,
-    cache_seconds,
     wire_cache_seconds,
 )
 from smartgw_dns.respond import Responder
@@ -88,9 +88,7 @@ def test_referral_lists_the_name_servers() -> None:
         ("elsewhere.test. A", 5, None),
     ],
 )
-def test_cache_lifetime_is_the_lowest_ttl(
-    question: str, status: int, seconds: int | None
-) -> None:
+def test_cache_lifetime_is_the_lowest_ttl(question: str, status: int, seconds: int | None) -> None:
     """8.1, 8.3: negative answers follow RFC 2308, and refusals are not cached."""
     shown = query_json(question)
     assert (shown["Status"], cache_seconds(shown)) == (status, seconds)

@@ -65,7 +65,9 @@ def test_the_files_of_large_providers(name: str) -> None:
         assert error.line == line
         assert message in str(error)
         lines[line - 1] = written
-    zone = provider_files.read("\n".join(lines), ORIGIN, EXISTING_ZONE if "records" in name else None)
+    zone = provider_files.read(
+        "\n".join(lines), ORIGIN, EXISTING_ZONE if "records" in name else None
+    )
     assert "".join(master.write(zone)).splitlines() == (
         (FOLDER / f"{name}.zone").read_text().splitlines()
     )
@@ -153,11 +155,15 @@ def test_ambiguous_record_is_rejected(records: str, line: int, message: str) -> 
 def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
     """8.6: a records-only export can be imported into an existing zone."""
     message = str(import_error("a 60 A 192.0.2.1\n"))
-    assert "smartgw zones create example.org --nameserver NAME, then import the file again" in message
+    assert (
+        "smartgw zones create example.org --nameserver NAME, then import the file again" in message
+    )
     for head in HEAD.splitlines()[:2], HEAD.splitlines()[:1]:
         text = "\n".join([*head, "a 60 A 192.0.2.1", ""])
         imported = provider_files.read(text, ORIGIN, EXISTING_ZONE)
-        assert [change.owner for change in difference(EXISTING_ZONE, imported)] == [wire("a.example.org.")]
+        assert [change.owner for change in difference(EXISTING_ZONE, imported)] == [
+            wire("a.example.org.")
+        ]
 
 
 def test_provider_name_servers_produce_a_warning() -> None:

@@ -131,9 +131,7 @@ def test_parser_never_crashes(packet: bytes, cut: int, suffix: bytes) -> None:
         query_with_counts(b"\0\1\xff\xff" + bytes(4)),
     ],
 )
-def test_oversized_query_is_not_parsed(
-    packet: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_oversized_query_is_not_parsed(packet: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """8.4: a packet that is expensive to parse cannot block other queries."""
     monkeypatch.setattr(dns.message, "from_wire", None)
     for flags, error in ((b"\1\0", 1), (b"\x28\0", 4)):

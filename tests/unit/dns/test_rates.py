@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns import rates
-from smartgw_dns.rates import ResponseRateLimiter, RateVerdict, network
+from smartgw_dns.rates import RateVerdict, ResponseRateLimiter, network
 
 ANSWER, TRUNCATED, NOTHING = RateVerdict.ANSWER, RateVerdict.TRUNCATED, RateVerdict.NOTHING
 
@@ -69,7 +69,9 @@ def test_excess_responses_alternate_between_truncation_and_drop() -> None:
 def test_networks_and_answers_are_counted_separately() -> None:
     """8.4: networks and answers are counted separately."""
     limiter = ResponseRateLimiter(1)
-    assert [limiter.check("192.0.2.1", "a", 1.0), limiter.check("192.0.2.9", "a", 1.0)] != [ANSWER] * 2
+    assert [limiter.check("192.0.2.1", "a", 1.0), limiter.check("192.0.2.9", "a", 1.0)] != [
+        ANSWER
+    ] * 2
     assert limiter.check("192.0.3.1", "a", 1.0) is ANSWER
     assert limiter.check("192.0.2.1", "b", 1.0) is ANSWER
 

@@ -83,7 +83,11 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
             "NOERROR | AD | x.test. A 1.2.3.4",
         ),
         ("x.test. A", resolver_answer(f"WWW.Z. A {FORGED_ADDRESS}"), "NOERROR | AD"),
-        ("x.test. A", resolver_answer(f"no.z. A {FORGED_ADDRESS}", "^z. NS ns.evil.", rcode="NXDOMAIN"), "NXDOMAIN | AD"),
+        (
+            "x.test. A",
+            resolver_answer(f"no.z. A {FORGED_ADDRESS}", "^z. NS ns.evil.", rcode="NXDOMAIN"),
+            "NXDOMAIN | AD",
+        ),
         (
             "x.test. NS",
             resolver_answer("x.test. NS ns.test.", "z. NS ns.evil."),
@@ -97,13 +101,17 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
         ),
         (
             "x.test. A",
-            resolver_answer("x.test. CNAME alias.z.", f"alias.z. A {FORGED_ADDRESS}", rcode="NXDOMAIN"),
+            resolver_answer(
+                "x.test. CNAME alias.z.", f"alias.z. A {FORGED_ADDRESS}", rcode="NXDOMAIN"
+            ),
             "NOERROR | x.test. CNAME alias.z. | alias.z. CNAME www.z. | www.z. A 192.0.2.1"
             " | ^z. NS ns.elsewhere.",
         ),
         (
             "x.test. A",
-            resolver_answer("x.test. CNAME y.test.", "y.test. CNAME no.z.", f"no.z. A {FORGED_ADDRESS}"),
+            resolver_answer(
+                "x.test. CNAME y.test.", "y.test. CNAME no.z.", f"no.z. A {FORGED_ADDRESS}"
+            ),
             "NXDOMAIN | x.test. CNAME y.test. | y.test. CNAME no.z. | ^z. SOA ns.elsewhere.",
         ),
         (
@@ -131,7 +139,9 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
         # A DNAME is kept with its synthesized CNAME unless it covers a local name.
         (
             "a.x.test. A",
-            resolver_answer("x.test. DNAME y.test.", "a.x.test. CNAME a.y.test.", "a.y.test. A 1.2.3.4"),
+            resolver_answer(
+                "x.test. DNAME y.test.", "a.x.test. CNAME a.y.test.", "a.y.test. A 1.2.3.4"
+            ),
             "NOERROR | AD | x.test. DNAME y.test. | a.x.test. CNAME a.y.test."
             " | a.y.test. A 1.2.3.4",
         ),
@@ -143,7 +153,9 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
         # Negative answers.
         (
             "x.test. A",
-            resolver_answer("^test. SOA ns. root. 1 2 3 4 5", "^z. SOA ns. root. 1 2 3 4 5", rcode="NXDOMAIN"),
+            resolver_answer(
+                "^test. SOA ns. root. 1 2 3 4 5", "^z. SOA ns. root. 1 2 3 4 5", rcode="NXDOMAIN"
+            ),
             "NXDOMAIN | AD | ^test. SOA ns.",
         ),
         ("x.test. A", resolver_answer(rcode="SERVFAIL"), "SERVFAIL | AD"),
@@ -168,7 +180,9 @@ def test_a_chain_that_leaves_our_zones_again() -> None:
     """8.2: the rest of the chain is resolved upstream, up to a limit."""
     shown, queried = resolve(
         "x.test. A",
-        resolver_answer("x.test. CNAME out.z.", f"out.z. A {FORGED_ADDRESS}", f"away.test. A {FORGED_ADDRESS}"),
+        resolver_answer(
+            "x.test. CNAME out.z.", f"out.z. A {FORGED_ADDRESS}", f"away.test. A {FORGED_ADDRESS}"
+        ),
         resolver_answer("away.test. A 1.2.3.4", f"www.z. A {FORGED_ADDRESS}"),
     )
     assert shown == (
@@ -176,7 +190,9 @@ def test_a_chain_that_leaves_our_zones_again() -> None:
     )
     assert queried == ["x.test.", "away.test."]
     shown, queried = resolve(
-        "x.test. A", resolver_answer("x.test. CNAME back.z."), resolver_answer("back.test. CNAME back.z.")
+        "x.test. A",
+        resolver_answer("x.test. CNAME back.z."),
+        resolver_answer("back.test. CNAME back.z."),
     )
     assert shown.count("CNAME") == 3
     assert len(queried) == 2
@@ -203,7 +219,9 @@ def test_forged_records_for_local_names_are_dropped(
     rdtype: str, answers: list[list[str]], rcode: str
 ) -> None:
     """8.2: forged records for local names are dropped."""
-    shown, _ = resolve(f"x.test. {rdtype}", *(resolver_answer(*lines, rcode=rcode) for lines in answers))
+    shown, _ = resolve(
+        f"x.test. {rdtype}", *(resolver_answer(*lines, rcode=rcode) for lines in answers)
+    )
     for part in shown.split(" | "):
         owner, *record = part.lstrip("^").split()
         if owner.endswith("z."):

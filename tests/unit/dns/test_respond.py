@@ -107,7 +107,9 @@ def test_cached_answer_matches_a_fresh_one(
         assert parsed.question[0].name.labels == name_of(qname).labels
 
 
-@given(zones(), CHILD_ZONES, st.lists(st.tuples(NAMES, TYPES), min_size=1, max_size=12), st.booleans())
+@given(
+    zones(), CHILD_ZONES, st.lists(st.tuples(NAMES, TYPES), min_size=1, max_size=12), st.booleans()
+)
 def test_cached_datagram_matches_a_fresh_one(
     zone: Zone, child_zones: list[Zone], questions: list[tuple[bytes, int]], edns: bool
 ) -> None:
@@ -175,7 +177,9 @@ def test_a_zone_that_cannot_be_read_is_servfail() -> None:
     for _ in range(3):
         for name, rcode in (("x.u.z", dns.rcode.SERVFAIL), ("x.z", dns.rcode.NOERROR)):
             for answer in (server.udp, server.tcp):
-                got = dns.message.from_wire(answer(make_query(name, "A", use_edns=0), CLIENT) or b"")
+                got = dns.message.from_wire(
+                    answer(make_query(name, "A", use_edns=0), CLIENT) or b""
+                )
                 assert (got.rcode(), bool(got.flags & dns.flags.AA)) == (rcode, rcode == 0)
 
 
@@ -264,7 +268,9 @@ def test_any_queries_cannot_be_amplified() -> None:
 def test_cookie_is_valid_for_an_hour() -> None:
     """8.4: a server cookie proves an address for an hour (RFC 9018 4.3)."""
     options = [dns.edns.CookieOption(b"12345678", b"")]
-    first = responder(EDGE_CASE_ZONE, now=1e9).udp(make_query("smart-app.test", "SOA", options=options), CLIENT)
+    first = responder(EDGE_CASE_ZONE, now=1e9).udp(
+        make_query("smart-app.test", "SOA", options=options), CLIENT
+    )
     assert first is not None
     packet = make_query("smart-app.test", "ANY", options=list(dns.message.from_wire(first).options))
     truncated = []
@@ -286,15 +292,16 @@ def test_cookie_is_valid_for_an_hour() -> None:
         (b"\xfd\xe9\0\x09ab", dns.rcode.FORMERR),
     ],
 )
-def test_malformed_option_error_includes_opt(
-    options: bytes, rcode: dns.rcode.Rcode
-) -> None:
+def test_malformed_option_error_includes_opt(options: bytes, rcode: dns.rcode.Rcode) -> None:
     """8.4: unknown options are skipped; omitting OPT would signal no EDNS support (RFC 6891 6.1.1,
     7).
     """
     packet = make_query("mail.smart-app.test", "A", use_edns=0)
     packet = packet[:-2] + len(options).to_bytes(2, "big") + options
-    for answer in (responder(EDGE_CASE_ZONE).udp(packet, CLIENT), responder(EDGE_CASE_ZONE).tcp(packet, CLIENT)):
+    for answer in (
+        responder(EDGE_CASE_ZONE).udp(packet, CLIENT),
+        responder(EDGE_CASE_ZONE).tcp(packet, CLIENT),
+    ):
         got = dns.message.from_wire(answer or b"")
         assert (got.rcode(), got.edns) == (rcode, 0)
         assert [rrset.name.to_text() for rrset in got.question] == ["mail.smart-app.test."]
@@ -314,7 +321,9 @@ def test_out_of_zone_query_is_refused() -> None:
     """8.4: the response is REFUSED, with an extended error (RFC 8914 4.21)."""
     for name, expected_codes in (("example.org", [20]), ("smart-app.test", [])):
         for options in ([], [dns.edns.CookieOption(b"12345678", b"")]):
-            packet = make_query(name, "A" if expected_codes else "AXFR", use_edns=0, options=options)
+            packet = make_query(
+                name, "A" if expected_codes else "AXFR", use_edns=0, options=options
+            )
             got = dns.message.from_wire(responder(EDGE_CASE_ZONE).udp(packet, CLIENT) or b"")
             assert (got.rcode(), bool(got.flags & dns.flags.RA)) == (dns.rcode.REFUSED, False)
             codes = [o.code for o in got.options if isinstance(o, dns.edns.EDEOption)]
@@ -395,9 +404,7 @@ def test_excess_responses_are_truncated_or_dropped() -> None:
 
 
 @pytest.mark.parametrize("name", ["alias.z", "x.w.z", "out.z", "lost.z", "cut.z", "round.z"])
-def test_alias_nodata_response_is_encoded_once(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_alias_nodata_response_is_encoded_once(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """8.4: querying an alias for many types does not invoke dnspython again."""
     written: list[int] = []
 
@@ -457,7 +464,9 @@ def test_slow_packets_get_at_most_half_the_time(monkeypatch: pytest.MonkeyPatch)
         return parse_general(packet)
 
     monkeypatch.setattr(respond, "parse_general", slow_read)
-    unusual_query = make_query("smart-app.test", "SOA", options=[dns.edns.GenericOption(dns.edns.NSID, b"")])
+    unusual_query = make_query(
+        "smart-app.test", "SOA", options=[dns.edns.GenericOption(dns.edns.NSID, b"")]
+    )
     for _ in range(2):
         answers = [transport(unusual_query, CLIENT) for transport in (server.udp, server.tcp) * 4]
         assert all(answers[:4])

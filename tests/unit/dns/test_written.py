@@ -10,7 +10,7 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from smartgw_dns.encoded_answer import write, encode_for_name
+from smartgw_dns.encoded_answer import encode_for_name, write
 from smartgw_dns.respond import Responder
 from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Answer, Catalog
@@ -93,7 +93,9 @@ def test_rate_limit_groups_answers_by_source(
     zone = zone_of("a A 192.0.2.1\na MX 1 a\nalias CNAME a\n*.w CNAME a\nd DNAME a\nc NS n.\n")
     catalog, key = Catalog.of([zone]), wire(name)
     found = {
-        encode_for_name(catalog, zone, zone.match(key), key, dns.rdatatype.from_text(rdtype))[0].account
+        encode_for_name(catalog, zone, zone.match(key), key, dns.rdatatype.from_text(rdtype))[
+            0
+        ].account
         for rdtype in rdtypes
     }
     assert len(found) == accounts

@@ -12,9 +12,9 @@ from smartgw_hosts.protocol.addresses import (
     Address,
     AddressRefused,
     Endpoint,
+    check_host_ip,
     endpoints,
     parse_address,
-    check_host_ip,
 )
 from tests.support.paths import DATA_DIR
 

@@ -18,9 +18,9 @@ from smartgw_hosts.protocol.challenge import (
     ChallengeResponder,
     Proof,
     Verdict,
-    verify_response,
     request,
     signed_bytes,
+    verify_response,
 )
 from smartgw_hosts.protocol.identity import Identity, encode64
 
@@ -358,7 +358,10 @@ def test_an_answer_in_another_spelling_is_no_proof() -> None:
     lenient = text[:-1] + chr(ord(text[-1]) + 1)
     for spelled in (text + "==", text + "\n", " " + text, lenient, signature.hex()):
         answer = json.dumps({"host": "h1", "signature": spelled}).encode()
-        assert verify_response(_ASKED, 200, answer).reason in (Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
+        assert verify_response(_ASKED, 200, answer).reason in (
+            Proof.BAD_ANSWER,
+            Proof.BAD_SIGNATURE,
+        )
     answer = json.dumps({"host": "h1", "signature": text}).encode()
     assert verify_response(_ASKED, 200, answer).ok
     assert verify_response(_ASKED, 200, answer + b" " * 4096).reason is Proof.BAD_ANSWER

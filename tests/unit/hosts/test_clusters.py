@@ -156,7 +156,10 @@ def test_what_a_gateway_tells_is_read_back(
         (text(entry("a", 1), entry("b", 1, keys=[key(2).text])), ClusterListReason.DUPLICATE),
         (text(entry("a", 1), entry("b", 2, keys=[key(1).text])), ClusterListReason.DUPLICATE),
         (text(entry("a", 1, keys=[key(1).text, key(1).value.hex()])), ClusterListReason.DUPLICATE),
-        (text(entry("a", 1, gateways=["https://g", "https://G:443/"])), ClusterListReason.DUPLICATE),
+        (
+            text(entry("a", 1, gateways=["https://g", "https://G:443/"])),
+            ClusterListReason.DUPLICATE,
+        ),
     ],
     ids=lambda value: (
         str(value) if isinstance(value, ClusterListReason) else value[:40].decode("latin-1")

@@ -1,7 +1,12 @@
 """Tests detecting two processes with the same host ID (contract 17.7)."""
 
 from smartgw_hosts.protocol.messages import MessageKind
-from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, MIN_OVERLAP_SECONDS, MAX_DUPLICATES, Duplicates
+from smartgw_hosts.registry.anomalies import (
+    DUPLICATE_TTL,
+    MAX_DUPLICATES,
+    MIN_OVERLAP_SECONDS,
+    Duplicates,
+)
 from tests.support.hosts.bus_messages import SimulatedHost
 
 

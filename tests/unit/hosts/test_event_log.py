@@ -8,14 +8,14 @@ from hypothesis import settings
 
 from smartgw_hosts.protocol.challenge import Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.messages import RejectionReason, MessageKind
+from smartgw_hosts.protocol.messages import MessageKind, RejectionReason
 from smartgw_hosts.registry.event_log import (
     FORMAT,
     Input,
+    InvalidRecording,
     Player,
     RecordedInput,
     RecordedPool,
-    InvalidRecording,
     begin_entry,
     encode,
     read,
@@ -88,7 +88,9 @@ class Recorded(PoolDriver):
 @pytest.fixture
 def lines() -> list[bytes]:
     """A recording with every kind of input."""
-    play = Recorded(enrollment(apps=("shop", "blög*"), expires=WALL_CLOCK_START + 500), enrollment("h2"))
+    play = Recorded(
+        enrollment(apps=("shop", "blög*"), expires=WALL_CLOCK_START + 500), enrollment("h2")
+    )
     first, second = SimulatedHost(apps=("shop", "blög\u2028s", "no")), SimulatedHost("h2")
     play.pool.restore([KnownHost("h2", 100, second.describe())], 0.0, WALL_CLOCK_START)
     play.add_healthy_host(first, 0.5)
@@ -169,7 +171,11 @@ def test_of_another_version(lines: list[bytes]) -> None:
         Player().play(RecordedInput(7, WALL_CLOCK_START, ("dance", 1.0)))
     with pytest.raises(InvalidRecording, match="line 1: cannot be replayed"):
         Player().play(
-            RecordedInput(1, WALL_CLOCK_START, ("begin", 0.0, WALL_CLOCK_START, FORMAT, "c1", {}, {"hosts": 1}, ""))
+            RecordedInput(
+                1,
+                WALL_CLOCK_START,
+                ("begin", 0.0, WALL_CLOCK_START, FORMAT, "c1", {}, {"hosts": 1}, ""),
+            )
         )
 
 

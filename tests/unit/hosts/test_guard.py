@@ -8,7 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.guard import LIST_GRACE_SECONDS, Accept, Guard, NotOwner, app_line, app_for_request, is_write
+from smartgw_hosts.guard import (
+    LIST_GRACE_SECONDS,
+    Accept,
+    Guard,
+    NotOwner,
+    app_for_request,
+    app_line,
+    is_write,
+)
 from smartgw_hosts.ownership.clusters import ClusterList, owner, parse
 from smartgw_hosts.protocol.identity import Identity
 

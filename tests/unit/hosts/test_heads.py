@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_hosts.http.heads import (
+    CAPTURED,
     HTTP_11,
     LINE_BYTES,
     MARK,
-    CAPTURED,
     PASS,
     Bounds,
     HeaderClassifier,
@@ -23,7 +23,14 @@ from smartgw_hosts.http.heads import (
     is_token,
     parse_request,
 )
-from tests.support.hosts.heads import HOST, REQUEST_LINE, TCHAR, header_kind, parse, rejection_status
+from tests.support.hosts.heads import (
+    HOST,
+    REQUEST_LINE,
+    TCHAR,
+    header_kind,
+    parse,
+    rejection_status,
+)
 
 # ---- the request line ----
 
@@ -384,7 +391,9 @@ def test_every_beginning_of_a_good_head() -> None:
         check_partial(whole[:-1] + b"x", Bounds(head=len(head) - 1))
 
 
-SLY = st.sampled_from([b"\r\n", b"\r", b"\n", b" ", b"\t", b":", b"\0", b"Host: a", REQUEST_LINE, b"\xff"])
+SLY = st.sampled_from(
+    [b"\r\n", b"\r", b"\n", b" ", b"\t", b":", b"\0", b"Host: a", REQUEST_LINE, b"\xff"]
+)
 HEADS = st.lists(SLY | st.binary(max_size=6), max_size=12).map(b"".join)
 
 

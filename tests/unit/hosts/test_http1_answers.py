@@ -9,9 +9,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.http.heads import CHUNKED, CAPTURED, UNTIL_CLOSE, Bounds, HeaderClassifier, MessageRefused
+from smartgw_hosts.http.heads import (
+    CAPTURED,
+    CHUNKED,
+    UNTIL_CLOSE,
+    Bounds,
+    HeaderClassifier,
+    MessageRefused,
+)
 from smartgw_hosts.http.heads import parse_response as parse
-from tests.support.hosts.heads import TCHAR, parse_response_lines, is_response_rejected, header_kind
+from tests.support.hosts.heads import TCHAR, header_kind, is_response_rejected, parse_response_lines
 
 OK = b"HTTP/1.1 200 OK"
 
@@ -215,7 +222,9 @@ def test_no_length_where_there_is_no_body(
     correct.
     """
     length = b"Content-Length: 0"
-    head = parse_response_lines(b"HTTP/1.1 204 x", *before, length, *behind, b"Connection: " + options)
+    head = parse_response_lines(
+        b"HTTP/1.1 204 x", *before, length, *behind, b"Connection: " + options
+    )
     named = {option.strip() for option in options.split(b",")}
     kept = [line for line in before + behind if line[:6] != b"X-Read"]
     kept = [line for line in kept if line.partition(b":")[0].lower() not in named]

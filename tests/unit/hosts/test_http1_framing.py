@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.http.heads import CHUNKED, CAPTURED
+from smartgw_hosts.http.heads import CAPTURED, CHUNKED
 from tests.support.hosts.heads import HOST, REQUEST_LINE, parse, rejection_status
 
 # ---- how the body is framed ----
@@ -209,7 +209,11 @@ def test_nomination_is_a_filter(sent: list[bytes], options: list[bytes]) -> None
     ("line", "lines", "upgrade"),
     [
         (REQUEST_LINE, [b"Connection: Upgrade", b"Upgrade: websocket"], (b"websocket",)),
-        (REQUEST_LINE, [b"Connection: keep-alive, upgrade", b"Upgrade: WebSocket"], (b"websocket",)),
+        (
+            REQUEST_LINE,
+            [b"Connection: keep-alive, upgrade", b"Upgrade: WebSocket"],
+            (b"websocket",),
+        ),
         (REQUEST_LINE, [b"Connection: upgrade", b"Upgrade: a, b/1"], (b"a", b"b/1")),
         (REQUEST_LINE, [b"Connection: upgrade", b"Upgrade: a", b"Upgrade: b"], (b"a", b"b")),
         (REQUEST_LINE, [b"Upgrade: websocket"], ()),

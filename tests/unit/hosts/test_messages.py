@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from smartgw_hosts.protocol.messages import (
     MAX_APPS_PER_HOST,
     MAX_PAYLOAD_BYTES,
-    HostMessageRefused,
     Description,
+    HostMessageRefused,
     Message,
-    RejectionReason,
     MessageKind,
+    RejectionReason,
     decode,
     encode,
     subscription,
@@ -22,10 +22,10 @@ from smartgw_hosts.protocol.messages import (
 from tests.support.hosts.bus_messages import (
     CLUSTER,
     SimulatedHost,
-    with_description,
     identity_of,
     message_fields,
     sign_raw,
+    with_description,
 )
 
 H1 = identity_of("h1")
@@ -252,7 +252,10 @@ BODIES: dict[str, tuple[bytes, RejectionReason]] = {
     "apps a string": (spoilt(apps="shop"), RejectionReason.MALFORMED),
     "apps an object": (spoilt(apps={"shop": 1}), RejectionReason.MALFORMED),
     "apps null": (spoilt(apps=None), RejectionReason.MALFORMED),
-    "too many apps": (spoilt(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST + 1)]), RejectionReason.TOO_MANY),
+    "too many apps": (
+        spoilt(apps=[f"a{n}" for n in range(MAX_APPS_PER_HOST + 1)]),
+        RejectionReason.TOO_MANY,
+    ),
     "too many of one app": (spoilt(apps=["a"] * (MAX_APPS_PER_HOST + 1)), RejectionReason.TOO_MANY),
     "region too long": (spoilt(region="r" * 65), RejectionReason.MALFORMED),
     "region too long in bytes": (spoilt(region="\u20ac" * 22), RejectionReason.MALFORMED),
@@ -270,16 +273,25 @@ BODIES: dict[str, tuple[bytes, RejectionReason]] = {
     "key of another kind": (spoilt(key="rsa:AAAA"), RejectionReason.BAD_KEY),
     "key empty": (spoilt(key=""), RejectionReason.BAD_KEY),
     "address empty": (spoilt(address=""), RejectionReason.BAD_ADDRESS),
-    "address of another scheme": (spoilt(address="file:///etc/passwd"), RejectionReason.BAD_ADDRESS),
+    "address of another scheme": (
+        spoilt(address="file:///etc/passwd"),
+        RejectionReason.BAD_ADDRESS,
+    ),
     "address with userinfo": (spoilt(address="http://a@b:80"), RejectionReason.BAD_ADDRESS),
     "address with a path": (spoilt(address="http://a:80/x"), RejectionReason.BAD_ADDRESS),
     "address with a line": (spoilt(address="http://a:80\r\nX: y"), RejectionReason.BAD_ADDRESS),
     "address surrogate": (spoilt(address="http://\ud800:80"), RejectionReason.MALFORMED),
-    "address too long": (spoilt(address="http://" + "a." * 200 + "b:80"), RejectionReason.BAD_ADDRESS),
+    "address too long": (
+        spoilt(address="http://" + "a." * 200 + "b:80"),
+        RejectionReason.BAD_ADDRESS,
+    ),
     "address null": (spoilt(address=None), RejectionReason.MALFORMED),
 }
 for port in ("0", "-1", "65536", "80.5", "1e400", "true", "080", "٨٠", "99999999999999999999"):
-    BODIES[f"port {port}"] = (spoilt(address=f"http://10.0.0.1:{port}"), RejectionReason.BAD_ADDRESS)
+    BODIES[f"port {port}"] = (
+        spoilt(address=f"http://10.0.0.1:{port}"),
+        RejectionReason.BAD_ADDRESS,
+    )
 for member in ("boot", "sequence", "time", "weight"):
     for number in (
         "true",
@@ -339,6 +351,9 @@ def test_app_named_twice_is_one() -> None:
 def test_leave_needs_no_description() -> None:
     """1.1: A leave message needs no description and may contain unknown fields."""
     subject = SUBJECT.replace("announce", "leave")
-    members = message_fields(SimulatedHost().message(MessageKind.LEAVE)) | {"reason": "bye", "address": 7}
+    members = message_fields(SimulatedHost().message(MessageKind.LEAVE)) | {
+        "reason": "bye",
+        "address": 7,
+    }
     signed = decode(*sign_raw(subject, json.dumps(members).encode(), H1), cluster=CLUSTER)
     assert signed.check(H1.public_key).description is None

@@ -15,8 +15,8 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import (
     HostMessageRefused,
-    RejectionReason,
     MessageKind,
+    RejectionReason,
     decode,
     encode,
 )
@@ -26,10 +26,10 @@ from tests.support.hosts.bus_messages import (
     CLUSTER,
     WALL_CLOCK_START,
     SimulatedHost,
-    with_description,
     identity_of,
     message_fields,
     sign_raw,
+    with_description,
 )
 from tests.support.paths import DATA_DIR
 
@@ -390,13 +390,19 @@ for each in MessageKind:
             h1_with(each, boot=-1, sequence=1000),
             RejectionReason.SUPERSEDED_BOOT,
         ),
-        f"{each}, sequence equal to the last": (h1_with(each, sequence=-1), RejectionReason.REPLAYED),
+        f"{each}, sequence equal to the last": (
+            h1_with(each, sequence=-1),
+            RejectionReason.REPLAYED,
+        ),
         f"{each}, signed by nobody": (h1_signed(each, signer="x"), RejectionReason.BAD_SIGNATURE),
         f"{each}, signed by another host": (
             h1_signed(each, signer="h2"),
             RejectionReason.BAD_SIGNATURE,
         ),
-        f"{each}, of another cluster": (h1_signed(each, cluster="c2"), RejectionReason.WRONG_CLUSTER),
+        f"{each}, of another cluster": (
+            h1_signed(each, cluster="c2"),
+            RejectionReason.WRONG_CLUSTER,
+        ),
         f"{each}, for another cluster": (h1_moved(each), RejectionReason.BAD_SIGNATURE),
     }
 

@@ -5,18 +5,24 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw_hosts.protocol.messages import RejectionReason, MessageKind
+from smartgw_hosts.protocol.messages import MessageKind, RejectionReason
 from smartgw_hosts.registry.records import (
     TRANSITIONS,
     Action,
-    PingNats,
     Event,
     Ignored,
+    PingNats,
     PoolSettings,
     Remove,
     Verify,
 )
-from tests.support.hosts.bus_messages import WALL_CLOCK_START, SimulatedHost, with_description, identity_of, signed
+from tests.support.hosts.bus_messages import (
+    WALL_CLOCK_START,
+    SimulatedHost,
+    identity_of,
+    signed,
+    with_description,
+)
 from tests.support.hosts.pool import (
     ANNOUNCE,
     BAD,
@@ -47,7 +53,9 @@ def h1() -> SimulatedHost:
 
 
 @pytest.mark.parametrize("kind", [ANNOUNCE, HEARTBEAT])
-def test_first_message_is_announcement(play: PoolDriver, h1: SimulatedHost, kind: MessageKind) -> None:
+def test_first_message_is_announcement(
+    play: PoolDriver, h1: SimulatedHost, kind: MessageKind
+) -> None:
     """1.3: A signed heartbeat of an unknown host counts as its announcement."""
     actions = play.publish(h1, kind)
     record = only_updated_record(actions)
@@ -64,7 +72,9 @@ def test_badly_signed(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.2: A forged `leave` cannot remove a host, and a forged heartbeat cannot keep it alive."""
     play.add_healthy_host(h1)
     for kind in MessageKind:
-        play.assert_rejected(signed(h1.message(kind), identity_of("h2")), RejectionReason.BAD_SIGNATURE)
+        play.assert_rejected(
+            signed(h1.message(kind), identity_of("h2")), RejectionReason.BAD_SIGNATURE
+        )
 
 
 def test_replay(play: PoolDriver, h1: SimulatedHost) -> None:
@@ -156,7 +166,9 @@ def test_entry_of_our_cluster_counts(h1: SimulatedHost) -> None:
 
 def test_unknown_key(play: PoolDriver) -> None:
     """1.4: The enrollment list gives each host's public key."""
-    play.assert_rejected(SimulatedHost(signer="other").signed(ANNOUNCE), RejectionReason.UNKNOWN_KEY)
+    play.assert_rejected(
+        SimulatedHost(signer="other").signed(ANNOUNCE), RejectionReason.UNKNOWN_KEY
+    )
 
 
 def test_leave_of_nobody(play: PoolDriver) -> None:
@@ -169,7 +181,9 @@ def test_stranger_leaves(h1: SimulatedHost) -> None:
     """1.5: A provisional host is removed when it leaves."""
     play = PoolDriver()
     play.publish(h1, ANNOUNCE)
-    play.assert_rejected(signed(h1.message(LEAVE), identity_of("h2")), RejectionReason.BAD_SIGNATURE)
+    play.assert_rejected(
+        signed(h1.message(LEAVE), identity_of("h2")), RejectionReason.BAD_SIGNATURE
+    )
     assert play.publish(h1, LEAVE) == [Remove("h1")]
 
 
@@ -177,7 +191,9 @@ def test_stranger_is_bound_to_its_first_key(h1: SimulatedHost) -> None:
     """N03: A different key is rejected and counted, never silently adopted."""
     play = PoolDriver()
     play.publish(h1, ANNOUNCE)
-    play.assert_rejected(SimulatedHost(signer="other", boot=999).signed(ANNOUNCE), RejectionReason.KEY_CHANGED)
+    play.assert_rejected(
+        SimulatedHost(signer="other", boot=999).signed(ANNOUNCE), RejectionReason.KEY_CHANGED
+    )
 
 
 def test_removed_enrollment(play: PoolDriver, h1: SimulatedHost) -> None:
@@ -264,8 +280,12 @@ def test_first_use() -> None:
     play = PoolDriver(enrollment("h2"), settings=PoolSettings(trust="first-use"))
     record = play.add_healthy_host(SimulatedHost(apps=("any", "thing")))
     assert record.apps == ("any", "thing")
-    play.assert_rejected(SimulatedHost(signer="other", boot=999).signed(ANNOUNCE), RejectionReason.KEY_CHANGED)
-    play.assert_rejected(SimulatedHost("h2", signer="other").signed(ANNOUNCE), RejectionReason.UNKNOWN_KEY)
+    play.assert_rejected(
+        SimulatedHost(signer="other", boot=999).signed(ANNOUNCE), RejectionReason.KEY_CHANGED
+    )
+    play.assert_rejected(
+        SimulatedHost("h2", signer="other").signed(ANNOUNCE), RejectionReason.UNKNOWN_KEY
+    )
 
 
 # 1.5, 1.6 and 1.7: states and leases
@@ -609,7 +629,9 @@ def test_heartbeat_that_says_nothing_new(play: PoolDriver, h1: SimulatedHost) ->
 def test_description_changes(play: PoolDriver, h1: SimulatedHost) -> None:
     """1.3: Changes to the description in a heartbeat apply immediately."""
     play.add_healthy_host(h1)
-    message = with_description(h1.message(HEARTBEAT, 5.0), weight=7, region="us", version="2", apps=())
+    message = with_description(
+        h1.message(HEARTBEAT, 5.0), weight=7, region="us", version="2", apps=()
+    )
     record = only_updated_record(play.receive(signed(message, h1.identity), 5.0))
     assert (record.weight, record.region, record.version, record.apps) == (7, "us", "2", ())
     assert record.state is HEALTHY
@@ -669,4 +691,7 @@ def test_a_stranger_without_its_app_is_a_stranger(play: PoolDriver) -> None:
     play.publish(stranger, HEARTBEAT, 1.0)
     assert play.record_for(stranger).state is PROVISIONAL
     play.enroll(enrollment(), enrollment("x1"), now=2.0)
-    assert (play.record_for(stranger).state, play.record_for(stranger).reason) == (UNHEALTHY, "app_unreachable")
+    assert (play.record_for(stranger).state, play.record_for(stranger).reason) == (
+        UNHEALTHY,
+        "app_unreachable",
+    )

@@ -78,7 +78,9 @@ def test_a_heartbeat_restores_the_lease(play: PoolDriver, host: SimulatedHost) -
 
 
 @pytest.mark.parametrize("reason", ["left", "not_enrolled"])
-def test_a_leave_or_a_revocation_is_final(play: PoolDriver, host: SimulatedHost, reason: str) -> None:
+def test_a_leave_or_a_revocation_is_final(
+    play: PoolDriver, host: SimulatedHost, reason: str
+) -> None:
     pending = only_verify_action(advance(play, 20.0))
     if reason == "left":
         play.publish(host, LEAVE, 20.0)

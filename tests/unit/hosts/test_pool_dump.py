@@ -39,14 +39,20 @@ def lived() -> Pool:
     """Return a pool that has processed every kind of event."""
     pool = Pool(CLUSTER, PoolSettings())
     key = identity_of("h1").public_key
-    pool.enroll([Enrollment("h1", key, CLUSTER, ("*", "named"), WALL_CLOCK_START + 999.0)], 0.0, WALL_CLOCK_START)
+    pool.enroll(
+        [Enrollment("h1", key, CLUSTER, ("*", "named"), WALL_CLOCK_START + 999.0)],
+        0.0,
+        WALL_CLOCK_START,
+    )
     speaker, stranger = SimulatedHost("h1"), SimulatedHost("stranger")
     actions = pool.receive(speaker.signed(now=1.0), 1.0, int((WALL_CLOCK_START + 1) * 1000))
     (first,) = [action for action in actions if isinstance(action, Verify)]
     pool.verdict(first.ticket, Verdict(Proof.OK), 1.1)
     pool.receive(stranger.signed(now=2.0), 2.0, int((WALL_CLOCK_START + 2) * 1000))
     speaker.address = "http://127.0.0.1:9999"
-    pool.receive(speaker.signed(MessageKind.ANNOUNCE, now=3.0), 3.0, int((WALL_CLOCK_START + 3) * 1000))
+    pool.receive(
+        speaker.signed(MessageKind.ANNOUNCE, now=3.0), 3.0, int((WALL_CLOCK_START + 3) * 1000)
+    )
     pool.nats_lost(4.0)
     pool.nats_answered(4.5, 4.6)
     pool.nats_lost(5.0)

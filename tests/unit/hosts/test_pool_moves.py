@@ -120,7 +120,10 @@ def test_old_address_has_its_turn_when_the_move_fails(play: PoolDriver, h1: Simu
             good = action.address == before
             turns += [second] * good
             play.pool.verdict(action.ticket, OK if good else BAD, second)
-        assert (play.record_for(h1).state, play.record_for(h1).pending_address) == (HEALTHY, h1.address)
+        assert (play.record_for(h1).state, play.record_for(h1).pending_address) == (
+            HEALTHY,
+            h1.address,
+        )
     assert all(40 <= b - a <= 61 for a, b in zip([0, *turns], turns, strict=False))
     assert len(turns) in (3, 4)
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw_hosts.protocol.messages import RejectionReason, MessageKind
-from smartgw_hosts.registry.records import PingNats, HostState, KnownHost, Remove
+from smartgw_hosts.protocol.messages import MessageKind, RejectionReason
+from smartgw_hosts.registry.records import HostState, KnownHost, PingNats, Remove
 from tests.support.hosts.bus_messages import WALL_CLOCK_START, SimulatedHost
 from tests.support.hosts.pool import BAD, OK, PoolDriver, enrollment, only_verify_action
 
@@ -95,7 +95,12 @@ def test_the_bus_knows_better() -> None:
     """1.3: live messages override stored hosts."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     play.add_healthy_host(host)
-    assert play.pool.restore([known(replace(host, address="http://10.0.0.9:1"))], 1.0, WALL_CLOCK_START) == []
+    assert (
+        play.pool.restore(
+            [known(replace(host, address="http://10.0.0.9:1"))], 1.0, WALL_CLOCK_START
+        )
+        == []
+    )
     assert play.record_for(host).address == host.address
 
     play = PoolDriver(enrollment())
@@ -104,10 +109,14 @@ def test_the_bus_knows_better() -> None:
     asked = only_verify_action(play.publish(moved, MessageKind.HEARTBEAT, 1.0))
     assert asked.address == moved.address
     play.pool.verdict(ticket, OK, 1.1)
-    assert play.record_for(moved).state is PROVISIONAL, "a verdict on the old boot counts for nothing"
+    assert play.record_for(moved).state is PROVISIONAL, (
+        "a verdict on the old boot counts for nothing"
+    )
     play.pool.verdict(asked.ticket, OK, 1.2)
     assert play.record_for(moved).state is HEALTHY
-    play.assert_rejected(old.signed(MessageKind.HEARTBEAT, 2.0), RejectionReason.SUPERSEDED_BOOT, 2.0)
+    play.assert_rejected(
+        old.signed(MessageKind.HEARTBEAT, 2.0), RejectionReason.SUPERSEDED_BOOT, 2.0
+    )
 
 
 def test_the_same_boot_needs_no_second_challenge() -> None:

@@ -8,14 +8,14 @@ from smartgw.features.hosts.tokens import JoinString, read_join
 from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import (
-    HostMessageRefused,
     Description,
+    HostMessageRefused,
     Message,
-    RejectionReason,
     MessageKind,
+    RejectionReason,
     decode,
 )
-from smartgw_hosts.tunnel.opening import (
+from smartgw_hosts.tunnel.handshake import (
     NONCE_BYTES,
     Greeting,
     encode_handshake,
@@ -23,8 +23,8 @@ from smartgw_hosts.tunnel.opening import (
     read_handshake,
 )
 from smartgw_hosts.tunnel.windows import (
-    INITIAL_WINDOW_BYTES,
     GROWTH_BUDGET_BYTES,
+    INITIAL_WINDOW_BYTES,
     MAX_WINDOW_BYTES,
     GrowingWindow,
     WindowBudget,
@@ -102,7 +102,11 @@ def test_a_window_grows_while_its_reader_keeps_up() -> None:
     windows = WindowBudget()
     window = GrowingWindow(windows)
     assert not window.record_received(INITIAL_WINDOW_BYTES, paused=True)
-    sizes = [window.size for _ in range(200) if window.record_received(INITIAL_WINDOW_BYTES, paused=False)]
+    sizes = [
+        window.size
+        for _ in range(200)
+        if window.record_received(INITIAL_WINDOW_BYTES, paused=False)
+    ]
     assert sizes == [4 * INITIAL_WINDOW_BYTES, 16 * INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES]
     others = [GrowingWindow(windows) for _ in range(20)]
     for other in others:

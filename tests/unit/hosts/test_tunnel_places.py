@@ -5,7 +5,12 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.tunnel.agent import KnownGateways
-from smartgw_hosts.tunnel.places import MAX_MISSED_DIALS, RETIRED_SECONDS, TunnelPlan, read_replicas
+from smartgw_hosts.tunnel.replicas import (
+    MAX_MISSED_DIALS,
+    RETIRED_SECONDS,
+    TunnelPlan,
+    read_replicas,
+)
 
 URL = "https://gw-2.example:8443"
 

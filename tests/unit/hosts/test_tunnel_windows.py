@@ -1,6 +1,11 @@
 """Tenants share the memory by which the flow control windows of tunnels grow (contract 13.10)."""
 
-from smartgw_hosts.tunnel.windows import GROWTH_BUDGET_BYTES, MAX_WINDOW_BYTES, GrowingWindow, WindowBudget
+from smartgw_hosts.tunnel.windows import (
+    GROWTH_BUDGET_BYTES,
+    MAX_WINDOW_BYTES,
+    GrowingWindow,
+    WindowBudget,
+)
 
 
 def fully_grown(windows: WindowBudget, holder: str) -> GrowingWindow:
@@ -24,6 +29,8 @@ def test_a_trickle_does_not_grow_a_window() -> None:
     """Long-lived streams with little traffic leave the growth to transfers that need it."""
     windows = WindowBudget()
     window = GrowingWindow(windows)
-    assert not any(window.record_received(1_000, paused=False, now=float(now)) for now in range(1_000))
+    assert not any(
+        window.record_received(1_000, paused=False, now=float(now)) for now in range(1_000)
+    )
     assert windows.remaining == GROWTH_BUDGET_BYTES
     assert window.record_received(window.size, paused=False, now=1_000.0)

@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.explain import Explanation, ExplainRequest
+from smartgw.proxy.explain import ExplainRequest, Explanation
 from smartgw.proxy.hooks import Filter, Recorder
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.heads import Bounds

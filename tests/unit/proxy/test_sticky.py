@@ -205,7 +205,9 @@ def answer(
     answered = HOSTS[2].host_id, HOSTS[2].key
     lines = [line.encode() for line in sent]
     asked = request(got) if got else request()
-    found = StickySessions().response_headers(route(sticky), asked, answered, status, lines, scheme.encode())
+    found = StickySessions().response_headers(
+        route(sticky), asked, answered, status, lines, scheme.encode()
+    )
     return [line.decode().replace(TOKENS[2], "THIRD") for line in found]
 
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from smartgw.features.apps.access_policy import read_access_policy, write_access_policy
 from smartgw.features.apps.records import app_key, register
-from smartgw.features.apps.terms import read_access_policy, write_access_policy
 from smartgw.routing.access_policy import LLM_BUDGETS, AccessPolicy, IssuerRule
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of

@@ -7,13 +7,13 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.records import register
-from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.certificates.sites import TenantSites
 from smartgw.proxy.auth.jwt import Caller, Role, authorize_consumer
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind, accepts_consumer
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode, key_of
 from smartgw.transport.exchange import Downstream, Exchange, placeholder_request
 

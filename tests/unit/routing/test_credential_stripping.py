@@ -3,7 +3,7 @@
 import pytest
 
 from smartgw.proxy.auth.api_keys import format_api_key
-from smartgw.routing.credentials import masked, extract_credential, without_keys
+from smartgw.routing.credentials import extract_credential, masked, without_keys
 
 KEY = format_api_key("0" * 12, "x" * 32).encode()
 PROTOCOLS = b"Sec-WebSocket-Protocol: "

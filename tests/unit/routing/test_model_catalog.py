@@ -7,13 +7,13 @@ import pytest
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.outcomes import OUTCOME_BY_REASON, totals
+from smartgw.features.apps.access_policy import read_access_policy, write_access_policy
 from smartgw.features.apps.records import app_key, register
-from smartgw.features.apps.terms import read_access_policy, write_access_policy
 from smartgw.features.metering.data.body_reader import BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.requested_model import requested_model
 from smartgw.routing.access_policy import AppProtocol
-from smartgw.routing.model_catalog import Deployment, AppAvailability, candidates
+from smartgw.routing.model_catalog import AppAvailability, Deployment, candidates
 from smartgw.state.kinds import decode, encode
 
 MODELS: dict[str, Any] = {
@@ -67,7 +67,11 @@ def test_priority_comes_before_locality_and_weight() -> None:
         Deployment("drained", "llama", weight=0),
         Deployment("off", "suspended"),
     )
-    standings = {"provider": AppAvailability.SERVING, "gone": AppAvailability.AWAY, "llama": AppAvailability.SERVING}
+    standings = {
+        "provider": AppAvailability.SERVING,
+        "gone": AppAvailability.AWAY,
+        "llama": AppAvailability.SERVING,
+    }
 
     def order(*, peers: bool) -> list[str]:
         found = candidates(deployments, standings, lambda: 0.9, peers=peers)

@@ -464,7 +464,11 @@ def test_some_hosts_by_version_and_region() -> None:
     shop = made.apply(updates, []).app("shop")
     assert shop is not None
     part = shop.for_upstream(new)
-    assert (hosts(part), part.shares, hosts(shop.for_upstream(here))) == (["h2", "h3"], (2, 5), ["h2"])
+    assert (hosts(part), part.shares, hosts(shop.for_upstream(here))) == (
+        ["h2", "h3"],
+        (2, 5),
+        ["h2"],
+    )
     assert shop.for_upstream(HostSubset(version=(b"2.", b""))) is part
     others = HostSubset(without=(new,))
     assert hosts(shop.for_upstream(others)) == ["h1"]

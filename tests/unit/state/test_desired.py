@@ -9,7 +9,14 @@ from hypothesis import strategies as st
 from smartgw.features.apps.queries import app_names, changed_apps, get_app, name_holder
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key
-from smartgw.state.desired import ConfigState, Draft, FullSync, KeyValueEntry, Skipped, StateDiff
+from smartgw.state.config_state import (
+    ConfigState,
+    Draft,
+    FullSync,
+    KeyValueEntry,
+    Skipped,
+    StateDiff,
+)
 from smartgw.state.kinds import VERSION, Record, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity

@@ -8,7 +8,7 @@ import pytest
 from smartgw.base.telemetry.counters import Counters
 from smartgw.base.telemetry.problem import Finding, ProblemType
 from smartgw.control.health.status import GatewayHealth
-from smartgw.state import bus
+from smartgw.state import nats_connection as bus
 from smartgw.state.problems import BUCKET_LOST, STATE_DOWN
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from smartgw.features.apps.records import App, app_key
 from smartgw.state import kinds
-from smartgw.state.desired import ConfigState, Draft, Entry, Index, KeyValueEntry
-from smartgw.state.kinds import Kind, decode, encode, register_kinds, describe_key
+from smartgw.state.config_state import ConfigState, Draft, Entry, Index, KeyValueEntry
+from smartgw.state.kinds import Kind, decode, describe_key, encode, register_kinds
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ import asyncio
 
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import register
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import encode, key_of
 from smartgw.state.view import BATCH_DELAY, StateCache
 from tests.e2e.drills.fast_clock import FastClock

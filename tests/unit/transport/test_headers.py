@@ -332,7 +332,14 @@ def test_a_peers_response_is_read_like_any_other(status: bytes, odd: bytes) -> N
             found = parse(head, names, bounds, b"GET")
         except MessageRefused as refused:
             return refused.status
-        return found.status, found.lines, found.marked, found.captured, found.length, found.keep_alive
+        return (
+            found.status,
+            found.lines,
+            found.marked,
+            found.captured,
+            found.length,
+            found.keep_alive,
+        )
 
     for place in range(len(LIMIT_LINES) + 1):
         for after in (place, place + 1):

@@ -10,9 +10,9 @@ from pydantic import Field
 from smartgw.control.api import models
 from smartgw.control.api.models import Model, Page, StoredObject, StoredPage, request_model
 from smartgw.control.api.operations import (
-    OperationScope,
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
@@ -24,6 +24,12 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import BadBody, parameter, resolve_tenant
 from smartgw.control.context import Context
+from smartgw.features.apps.access_policy import (
+    ACCESS_POLICY_FIELDS,
+    AccessPolicySpec,
+    parse_access_policy,
+    write_access_policy,
+)
 from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import (
     APP_CODEC,
@@ -40,8 +46,7 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
 )
-from smartgw.features.apps.terms import ACCESS_POLICY_FIELDS, AccessPolicySpec, parse_access_policy, write_access_policy
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw_hosts.protocol.ids import check_app_id
 
 
@@ -187,8 +192,13 @@ class AppsApi(Endpoints, tag="apps"):
         unregistered apps, it continues to be served. To prevent that, retire the app first.
         """
         app_id = _app_id(call)
-        before_delete, related_changes = partial(self._before_deletion, app_id), partial(_without_rules, app_id)
-        return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, before_delete, related_changes)
+        before_delete, related_changes = (
+            partial(self._before_deletion, app_id),
+            partial(_without_rules, app_id),
+        )
+        return await self._apps.delete(
+            call, app_key(app_id), {"app_id": app_id}, before_delete, related_changes
+        )
 
     def _app_json(self, desired: ConfigState, app: App) -> dict[str, Any]:
         label, hostnames = app_names(desired, app)

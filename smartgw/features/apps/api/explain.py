@@ -284,7 +284,10 @@ class ExplainApi(Endpoints, tag="gateway"):
             message = "no worker responded; try again"
             raise ApiError(503, "not_ready", message, headers={"Retry-After": "1"})
         if explanation["reason"] == "unknown_host" and (name := hostname_of(query.host.encode())):
-            explanation = {**explanation, "steps": [*explanation["steps"], *self._claimed(name.decode())]}
+            explanation = {
+                **explanation,
+                "steps": [*explanation["steps"], *self._claimed(name.decode())],
+            }
         app_id = explanation["app_id"]
         local = any(attempt["role"] == "local" for attempt in explanation["attempts"])
         unrouted = [] if app_id is None or local else await self._unrouted(app_id)
@@ -313,7 +316,9 @@ class ExplainApi(Endpoints, tag="gateway"):
             healthy = host.state == "healthy" and app_id not in rejected_apps
             if not healthy and (app_id in host.apps or app_id in rejected_apps):
                 reason = rejected_apps.get(app_id) or host.reason
-                unrouted.append({"host_id": host.host_id, "state": str(host.state), "reason": reason})
+                unrouted.append(
+                    {"host_id": host.host_id, "state": str(host.state), "reason": reason}
+                )
                 if len(unrouted) == MAX_UNROUTED:
                     break
             if number % HOST_BATCH_SIZE == HOST_BATCH_SIZE - 1:

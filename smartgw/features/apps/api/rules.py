@@ -44,9 +44,9 @@ from smartgw.features.apps.records import (
     RULES,
     RulesHead,
     RulesPart,
-    split_rules,
     rules_key,
     rules_part_key,
+    split_rules,
 )
 from smartgw.features.apps.route_analysis import RouteAdvice, route_warnings
 from smartgw.features.dns.records import ID_BYTES, part_name
@@ -54,10 +54,10 @@ from smartgw.features.dns.store import ORPHAN_AGE_SECONDS
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.routing.rules.describe import match_text, target_text, upstream_text
-from smartgw.routing.rules.document import AppUpstream, Rules, RulesViolation, RulesRefused
+from smartgw.routing.rules.document import AppUpstream, Rules, RulesRefused, RulesViolation
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw_hosts.protocol.ids import check_app_id
@@ -175,7 +175,9 @@ class RulesApi(Endpoints, tag="apps"):
         )
         self._executor = TenantExecutor()
 
-    @endpoint("GET", _RULES_PATH, ResponseSpec(200, "The rules document."), UNAVAILABLE, versioned=True)
+    @endpoint(
+        "GET", _RULES_PATH, ResponseSpec(200, "The rules document."), UNAVAILABLE, versioned=True
+    )
     async def read_rules(self, call: Call) -> Reply:
         """Get an app's rules.
 
@@ -203,14 +205,22 @@ class RulesApi(Endpoints, tag="apps"):
         app_id, durable = _app_id(call), self._durable()
         document = None if durable is None else get_rules(durable.state, app_id)
         try:
-            summary = await self._executor.run(call.tenants, _summarize_rules, app_id, document or b"{}")
+            summary = await self._executor.run(
+                call.tenants, _summarize_rules, app_id, document or b"{}"
+            )
         except ValueError as error:
             # The rules were written by a different gateway version.
             raise unavailable(f"the rules cannot be read: {error}") from None
         return Reply({**summary, "routes": summary["routes"][: query.limit]})
 
     @endpoint(
-        "PUT", _RULES_PATH, *_WRITE_RESPONSES, _UNKNOWN_APP_RESPONSE, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES
+        "PUT",
+        _RULES_PATH,
+        *_WRITE_RESPONSES,
+        _UNKNOWN_APP_RESPONSE,
+        versioned=True,
+        takes=(_JSON, _TOML),
+        most=MAX_BYTES,
     )
     async def put_rules(self, call: Call) -> Reply:
         """Replace an app's rules.
@@ -227,7 +237,11 @@ class RulesApi(Endpoints, tag="apps"):
         return await self._put(call, app_id, value, rules)
 
     @endpoint(
-        "GET", _PLUGINS_PATH, ResponseSpec(200, "The plugins document."), UNAVAILABLE, versioned=True
+        "GET",
+        _PLUGINS_PATH,
+        ResponseSpec(200, "The plugins document."),
+        UNAVAILABLE,
+        versioned=True,
     )
     async def read_plugins(self, call: Call) -> Reply:
         """Get the global plugins.
@@ -236,7 +250,14 @@ class RulesApi(Endpoints, tag="apps"):
         """
         return await self.read_rules(call)
 
-    @endpoint("PUT", _PLUGINS_PATH, *_WRITE_RESPONSES, versioned=True, takes=(_JSON, _TOML), most=MAX_BYTES)
+    @endpoint(
+        "PUT",
+        _PLUGINS_PATH,
+        *_WRITE_RESPONSES,
+        versioned=True,
+        takes=(_JSON, _TOML),
+        most=MAX_BYTES,
+    )
     async def put_plugins(self, call: Call) -> Reply:
         """Replace the global plugins.
 
@@ -387,7 +408,9 @@ def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str,
                 folder and (folder / plugin.file).exists()
             ):
                 reason = f"{plugin.file} is missing from plugins.dir"
-                warnings.append(RouteAdvice(name, f"this gateway keeps the previous rules: {reason}"))
+                warnings.append(
+                    RouteAdvice(name, f"this gateway keeps the previous rules: {reason}")
+                )
     return [asdict(warning) for warning in warnings]
 
 
@@ -408,7 +431,9 @@ def _summarize_rules(app_id: str, document: bytes) -> dict[str, Any]:
             for row in rows[:MAX_PAGE]
         ],
         "found": len(rows),
-        "upstreams": [{"name": name, "to": upstream_text(upstream)} for name, upstream in rules.upstreams],
+        "upstreams": [
+            {"name": name, "to": upstream_text(upstream)} for name, upstream in rules.upstreams
+        ],
         "plugins": [plugin.name for plugin in rules.plugins],
     }
 

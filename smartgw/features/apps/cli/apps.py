@@ -10,21 +10,21 @@ from smartgw.cli import traffic
 from smartgw.cli.client import (
     GATEWAY_OPTIONS,
     GATEWAY_SELECTION_HELP,
-    ApiResponse,
     ApiClient,
+    ApiResponse,
     action,
     connect,
-    response_body,
-    report_failed_gateways,
     print_list,
+    report_failed_gateways,
+    response_body,
     segment,
     suggestion,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import with_label, field_lines, listing, plural, print_result
+from smartgw.cli.output import field_lines, listing, plural, print_result, with_label
 from smartgw.cli.parser import Command, argument
-from smartgw.cli.wait import WAIT_OPTIONS, print_write_result, connect_for_write
-from smartgw.features.apps.cli.options import WRITABLE_FIELDS, OPTIONS, STATES, changed_fields
+from smartgw.cli.wait import WAIT_OPTIONS, connect_for_write, print_write_result
+from smartgw.features.apps.cli.options import OPTIONS, STATES, WRITABLE_FIELDS, changed_fields
 
 EXAMPLES = f"""\
 `set` registers an app or updates only the settings that you pass. A list option replaces the whole
@@ -68,7 +68,9 @@ def run(args: argparse.Namespace) -> int:
     api, query = connect_for_write(args)
     if args.action == "delete":
         wait_result = api.delete(path + query, name=args.app) or {}
-        return print_write_result(args, {"deleted": args.app, **wait_result}, [f"deleted app {args.app}"])
+        return print_write_result(
+            args, {"deleted": args.app, **wait_result}, [f"deleted app {args.app}"]
+        )
     return _change(api, query, args)
 
 
@@ -156,7 +158,9 @@ def update_app(
     """
 
     def body(before: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: before[name] for name in WRITABLE_FIELDS if name in before} | dict(changed(before))
+        return {name: before[name] for name in WRITABLE_FIELDS if name in before} | dict(
+            changed(before)
+        )
 
     return api.update(f"/api/v3/apps/{segment(app_id)}", body, create=True, query=query)
 
@@ -200,8 +204,12 @@ COMMAND = Command(
             run=_list,
         ),
         "show": action("show an app's settings, traffic and recent errors", _APP),
-        "suspend": action("suspend an app, so that requests get 503 app_suspended", _APP, *WAIT_OPTIONS),
-        "retire": action("retire an app, so that requests get 503 app_retired", _APP, *WAIT_OPTIONS),
+        "suspend": action(
+            "suspend an app, so that requests get 503 app_suspended", _APP, *WAIT_OPTIONS
+        ),
+        "retire": action(
+            "retire an app, so that requests get 503 app_retired", _APP, *WAIT_OPTIONS
+        ),
         "resume": action("resume serving a suspended or retired app", _APP, *WAIT_OPTIONS),
         "delete": action("delete an app's registration and settings", _APP, *WAIT_OPTIONS),
         "set": action(

@@ -13,13 +13,13 @@ from smartgw.cli.client import (
     GATEWAY_SELECTION_HELP,
     ApiClient,
     ApiEndpoint,
-    query_gateways,
     endpoints,
+    query_gateways,
     report_failed_gateways,
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import with_label, plural, print_result, table, width
+from smartgw.cli.output import plural, print_result, table, width, with_label
 from smartgw.cli.parser import Command, argument, key_id
 from smartgw.cli.suggest import nearest
 from smartgw.cli.tables import hosts_table, problem_lines
@@ -69,14 +69,17 @@ def run(args: argparse.Namespace) -> int:
         if served := apps.get(host):
             results = _query_gateways(gateways, params | {"host": served[0]})
         else:
-            suggested_host = nearest_hostname(host, [name for names in apps.values() for name in names])
+            suggested_host = nearest_hostname(
+                host, [name for names in apps.values() for name in names]
+            )
             code = _explain_id(direct, args, suggested_host)
             if code is not None:
                 return code
     responses = [gateway for gateway in results if "error" not in gateway]
     problems = _problems([gateways[results.index(item)] for item in responses], responses)
     sections: list[Iterable[str]] = [
-        chain([""] if number else [], _text(item)) for number, item in enumerate(sort_by_serving_cluster(responses))
+        chain([""] if number else [], _text(item))
+        for number, item in enumerate(sort_by_serving_cluster(responses))
     ]
     if suggested_host is not None:
         sections.append([f"did you mean {suggested_host}?"])
@@ -130,7 +133,8 @@ def _explain_id(
         return None
     has_unreachable = any("error" in gateway for gateway in results)
     raise CommandError(
-        f"{text} was not found{' on the gateways that responded' if has_unreachable else ''}: it is not an "
+        f"{text} was not found{' on the gateways that responded' if has_unreachable else ''}: it "
+        "is not an "
         "app, host, cluster, gateway or recently failed "
         f"request{'' if suggested_host is None else f'; did you mean {suggested_host}?'}"
     )
@@ -181,7 +185,9 @@ def nearest_hostname(host: str, names: Sequence[str]) -> str | None:
     return nearest(f"{label}.{domain}", names)
 
 
-def _query_gateways(gateways: Sequence[ApiEndpoint], params: Mapping[str, str]) -> list[dict[str, Any]]:
+def _query_gateways(
+    gateways: Sequence[ApiEndpoint], params: Mapping[str, str]
+) -> list[dict[str, Any]]:
     path = f"/api/v3/explain?{urlencode(params)}"
     return query_gateways(gateways, lambda gateway: ApiClient(gateway).get(path))
 
@@ -205,11 +211,16 @@ def sort_by_serving_cluster(results: Sequence[Mapping[str, Any]]) -> list[Mappin
 
 def _has_no_host(explanation: Mapping[str, Any]) -> bool:
     local = any(attempt["role"] == "local" for attempt in explanation["attempts"])
-    return not local and (explanation["outcome"] == "forwarded" or explanation["reason"] == "no_upstream")
+    return not local and (
+        explanation["outcome"] == "forwarded" or explanation["reason"] == "no_upstream"
+    )
 
 
 def _text(explanation: Mapping[str, Any]) -> Iterator[str]:
-    yield f"{explanation['gateway']} of cluster {explanation['cluster']}: {_outcome_text(explanation)}"
+    yield (
+        f"{explanation['gateway']} of cluster {explanation['cluster']}: "
+        f"{_outcome_text(explanation)}"
+    )
     for step in explanation["steps"]:
         yield from with_label(f"  {step['step']:<10} ", step["result"])
     if explanation["app_id"] is not None:

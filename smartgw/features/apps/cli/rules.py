@@ -9,12 +9,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.source_lines import SourceLines
-from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, ApiClient, action, response_body, segment
+from smartgw.cli.client import (
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
+    ApiClient,
+    action,
+    response_body,
+    segment,
+)
 from smartgw.cli.errors import CommandError
 from smartgw.cli.files import read_source
 from smartgw.cli.output import listing, plural, print_result
 from smartgw.cli.parser import Command, argument
-from smartgw.cli.wait import WAIT_OPTIONS, print_write_result, connect_for_write
+from smartgw.cli.wait import WAIT_OPTIONS, connect_for_write, print_write_result
 
 if TYPE_CHECKING:
     from smartgw.routing.rules.table import RouteTable
@@ -84,7 +91,9 @@ def run(args: argparse.Namespace) -> int:
         if file.unused:
             advice.append(f"note: only rules.{args.app} was used; for the rest, run smartgw apply")
         outcome = "stored" if query else "applied"
-        return print_write_result(args, written, [f"the rules for {args.app} were {outcome}", *advice])
+        return print_write_result(
+            args, written, [f"the rules for {args.app} were {outcome}", *advice]
+        )
     value = _current_rules(api, path)
     return print_result(args, value, _route_lines(_table(args.app, value)))
 
@@ -107,7 +116,9 @@ def _table(app: str, source: "_RulesFile | Mapping[str, Any]") -> "RouteTable":
         return RouteTable(app, read(source, strict=False))
     except RulesRefused as error:
         if isinstance(source, _RulesFile):
-            raise source.invalid((violation.pointer, violation.message) for violation in error.faults) from None
+            raise source.invalid(
+                (violation.pointer, violation.message) for violation in error.faults
+            ) from None
         faults = "\n".join(f"{fault.pointer or '/'}: {fault.message}" for fault in error.faults)
         raise CommandError(faults) from None
 

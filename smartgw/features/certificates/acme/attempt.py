@@ -12,9 +12,9 @@ from dataclasses import replace
 from typing import Final
 from weakref import WeakValueDictionary
 
+from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import DecryptionError, Encryptor
-from smartgw.features.certificates.acme.authorities import PUBLIC_CAS, LOCAL, CaAccounts
+from smartgw.features.certificates.acme.accounts import LOCAL, PUBLIC_CAS, CaAccounts
 from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
 from smartgw.features.certificates.acme.order_lease import OrderLease, PreflightFailed, in_thread
 from smartgw.features.certificates.acme.propagation import PropagationTracker
@@ -27,11 +27,11 @@ from smartgw.features.domains.proofs import PROVEN, FileCheck, ProofFailure
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.state.interface import StateUnavailable
 from smartgw_certs.account import AccountInfo, ChallengeProof, OrderFailed, OrderRequest
-from smartgw_certs.admission import Obstacle, RateLimitUsage, OrderCandidate, ChallengeType, admit
-from smartgw_certs.caa import Caa, CaaLookup, CaaIssuer, CaaVerdict, is_persistent_proof
+from smartgw_certs.admission import ChallengeType, Obstacle, OrderCandidate, RateLimitUsage, admit
+from smartgw_certs.caa import Caa, CaaIssuer, CaaLookup, CaaVerdict, is_persistent_proof
 from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import DAY, RetryDecision, NextAction
+from smartgw_certs.schedule import DAY, NextAction, RetryDecision
 from smartgw_dns.authority import NameServerClient
 
 ACME_CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
@@ -46,7 +46,9 @@ class PreflightChecks:
     for HTTP validation.
     """
 
-    def __init__(self, resolver: NameServerClient, check_address: AddressCheck, port: Callable[[], int]) -> None:
+    def __init__(
+        self, resolver: NameServerClient, check_address: AddressCheck, port: Callable[[], int]
+    ) -> None:
         self._resolver = resolver
         self._check_address = check_address
         self._port = port
@@ -69,7 +71,9 @@ class PreflightChecks:
             return "" if result == PROVEN else f"{result.reason}: {ip}: {result.seen}"
 
         errors = [*filter(None, await asyncio.gather(*map(check_ip, addresses[:_MAX_ADDRESSES])))]
-        return min(errors, key=lambda item: item.startswith(ProofFailure.ADDRESS_REFUSED), default="")
+        return min(
+            errors, key=lambda item: item.startswith(ProofFailure.ADDRESS_REFUSED), default=""
+        )
 
     async def caa(self, domain: str, issuer: CaaIssuer) -> CaaVerdict:
         """Check whether a domain's CAA records allow a CA to issue certificates."""
@@ -134,7 +138,11 @@ class Orderer:
         except PreflightFailed as rejection:
             updated = order.record.preflight_failed(str(rejection), int(self._clock()))
         except (OrderFailed, CertificateRefused, DecryptionError) as error:
-            decision = RetryDecision(NextAction.OPERATOR if isinstance(error, DecryptionError) else NextAction.RETRY_LATER)
+            decision = RetryDecision(
+                NextAction.OPERATOR
+                if isinstance(error, DecryptionError)
+                else NextAction.RETRY_LATER
+            )
             if isinstance(error, OrderFailed):
                 decision = error.consequence
             updated = order.record.failed(str(error), decision, int(self._clock()))
@@ -149,7 +157,9 @@ class Orderer:
         await order.write(updated)
         if updated.reason:
             _log.warning(
-                "certificates: cannot obtain a certificate for %s: %s", site.names[0], updated.reason
+                "certificates: cannot obtain a certificate for %s: %s",
+                site.names[0],
+                updated.reason,
             )
         else:
             _log.info("certificates: the new certificate for %s is active", site.names[0])
@@ -163,7 +173,9 @@ class Orderer:
             return await in_thread(lambda: root.sign(site.names, self._clock()))
         account = await self.accounts.account(ca)
         account_info = await in_thread(account.ensure_registered)
-        challenge_types = await self._admit(order, site, account_info, usage, public=ca in PUBLIC_CAS)
+        challenge_types = await self._admit(
+            order, site, account_info, usage, public=ca in PUBLIC_CAS
+        )
         previous = order.record
         request = OrderRequest(
             site.names,
@@ -201,7 +213,9 @@ class Orderer:
         caa = {site.challenge_type: await self._caa_error(site, account_info, site.challenge_type)}
         if await self._has_persistent_proof(site, account_info):
             usable_types.add(ChallengeType.DNS_PERSIST)
-            caa[ChallengeType.DNS_PERSIST] = await self._caa_error(site, account_info, ChallengeType.DNS_PERSIST)
+            caa[ChallengeType.DNS_PERSIST] = await self._caa_error(
+                site, account_info, ChallengeType.DNS_PERSIST
+            )
         elif site.challenge_type is ChallengeType.HTTP and not caa[ChallengeType.HTTP]:
             error = await self._http_error(order, name)
             if not error:
@@ -227,19 +241,33 @@ class Orderer:
         if isinstance(decision, Obstacle):
             messages = {Obstacle.NO_CHALLENGE: error, Obstacle.CAA: caa[site.challenge_type]}
             raise PreflightFailed(messages.get(decision) or decision.value)
-        return [decision, *(challenge_type for challenge_type in usable_types if challenge_type is not decision and not caa[challenge_type])]
+        return [
+            decision,
+            *(
+                challenge_type
+                for challenge_type in usable_types
+                if challenge_type is not decision and not caa[challenge_type]
+            ),
+        ]
 
     async def _has_persistent_proof(self, site: Site, account_info: AccountInfo) -> bool:
         """Return whether every name of a site has a valid dns-persist-01 record."""
-        issuer = CaaIssuer(account_info.caa_identities, account_info.account, ChallengeType.DNS_PERSIST)
+        issuer = CaaIssuer(
+            account_info.caa_identities, account_info.account, ChallengeType.DNS_PERSIST
+        )
         for name in site.names:
             texts = await self.preflight.persistent_records(name)
             wildcard = is_wildcard(name)
-            if not any(is_persistent_proof(item, issuer, self._clock(), wildcard=wildcard) for item in texts):
+            if not any(
+                is_persistent_proof(item, issuer, self._clock(), wildcard=wildcard)
+                for item in texts
+            ):
                 return False
         return True
 
-    async def _caa_error(self, site: Site, account_info: AccountInfo, challenge_type: ChallengeType) -> str:
+    async def _caa_error(
+        self, site: Site, account_info: AccountInfo, challenge_type: ChallengeType
+    ) -> str:
         """Return the reason why the CAA records prevent an order, or "" if they allow it."""
         if not account_info.caa_identities:
             return ""
@@ -248,11 +276,13 @@ class Orderer:
             verdict = await self.preflight.caa(name, issuer)
             if verdict is CaaVerdict.UNCLEAR:
                 return (
-                    f"{ProofFailure.NO_ANSWER}: the name servers of {name} do not answer CAA queries"
+                    f"{ProofFailure.NO_ANSWER}: the name servers of {name} do not answer CAA "
+                    "queries"
                 )
             if verdict is CaaVerdict.FORBIDDEN:
                 issuer_text = (
-                    f"{account_info.caa_identities[0]} with account {account_info.account} and challenge {challenge_type.value}"
+                    f"{account_info.caa_identities[0]} with account {account_info.account} and "
+                    f"challenge {challenge_type.value}"
                 )
                 return f"{Obstacle.CAA}: the CAA records of {name} do not allow {issuer_text}"
         return ""

@@ -105,11 +105,15 @@ class DnsChallengePublisher:
                 servers = (await self._resolver.query(name, "TXT", registered_domain(name))).servers
             elif (origin := self._origin(name)) is not None:
                 servers = await self._nameserver().query_secondaries(origin, name, "TXT")
-            lagging = [server for server, response in servers.items() if not expected <= {*response.texts}]
+            lagging = [
+                server for server, response in servers.items() if not expected <= {*response.texts}
+            ]
             if (servers or is_managed) and not lagging:
                 return
             await asyncio.sleep(PROPAGATION_SECONDS)
-        raise PreflightFailed(f"{ProofFailure.NOT_PROPAGATED}: {', '.join(lagging) or 'no name server'}")
+        raise PreflightFailed(
+            f"{ProofFailure.NOT_PROPAGATED}: {', '.join(lagging) or 'no name server'}"
+        )
 
     def _external_zone(self, name: str) -> UpdatedZone | None:
         """Return the external zone that contains a name, unless a hosted zone contains it."""

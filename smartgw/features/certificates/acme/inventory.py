@@ -10,7 +10,7 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.sites import Site, TenantSites
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw_certs.admission import LEASE_TTL_SECONDS, Obstacle
 
 PLATFORM: Final = ""
@@ -61,7 +61,11 @@ class CertificateInventory:
     def tenant(self, site: Site | None) -> str:
         """Return the tenant that an order is charged to, or `PLATFORM`."""
         app = None if site is None or site.app_id is None else get_app(self.state(), site.app_id)
-        return PLATFORM if app is None or app.effective_tenant == DEFAULT_TENANT else app.effective_tenant
+        return (
+            PLATFORM
+            if app is None or app.effective_tenant == DEFAULT_TENANT
+            else app.effective_tenant
+        )
 
     def read(self, key: str) -> StoredCertificate | None:
         """Return the record with this key, or None. Raises ValueError if it is invalid."""

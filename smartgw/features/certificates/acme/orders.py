@@ -10,12 +10,15 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.base.encryption import Encryptor
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import Encryptor
+from smartgw.features.certificates.acme.accounts import LOCAL, PUBLIC_CAS
 from smartgw.features.certificates.acme.attempt import Orderer
-from smartgw.features.certificates.acme.authorities import PUBLIC_CAS, LOCAL
-from smartgw.features.certificates.acme.dns_challenge import PROPAGATION_SECONDS, DnsChallengePublisher
+from smartgw.features.certificates.acme.dns_challenge import (
+    PROPAGATION_SECONDS,
+    DnsChallengePublisher,
+)
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
 from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.data.cache import CertificateCache
@@ -25,11 +28,17 @@ from smartgw.features.certificates.sites import Site, is_retired
 from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict
-from smartgw_certs.admission import Obstacle, RateLimitUsage, OrderCandidate, ChallengeType, skip_reason
+from smartgw_certs.admission import (
+    ChallengeType,
+    Obstacle,
+    OrderCandidate,
+    RateLimitUsage,
+    skip_reason,
+)
 from smartgw_certs.checks import load_certificate
-from smartgw_certs.choice import Certificate
 from smartgw_certs.identifier import identifier
 from smartgw_certs.schedule import DAY, HOUR, ca_index
+from smartgw_certs.selection import Certificate
 
 _DOMAIN_WINDOW_SECONDS: Final = 7 * DAY
 _ORDER_WINDOW_SECONDS: Final = 3 * HOUR
@@ -164,7 +173,9 @@ class OrderRunner:
         ca = self._available(candidates, tenant) or candidates[0]
         if site.challenge_type is ChallengeType.DNS and site.txt_name is None and ca != LOCAL:
             changes = self.zone_changes
-            site = replace(site, txt_name=await self._proofs.record_name(name.removeprefix(WILDCARD)))
+            site = replace(
+                site, txt_name=await self._proofs.record_name(name.removeprefix(WILDCARD))
+            )
             if site.txt_name is None and not await self._orderer.preflight.persistent_records(name):
                 inventory.obstacles[name] = Obstacle.NO_CHALLENGE
                 return RECHECK_SECONDS if changes == self.zone_changes else PROPAGATION_SECONDS

@@ -168,13 +168,17 @@ class PropagationTracker:
 
         def decided() -> bool:
             return [*results_by_cluster().values()].count("") >= required or all(
-                token in peer.seen for _, peer in self._live_reports() if peer.cluster in other_clusters
+                token in peer.seen
+                for _, peer in self._live_reports()
+                if peer.cluster in other_clusters
             )
 
         await self._wait_until(decided, REPORT_TIMEOUT)
         if [*results_by_cluster().values()].count("") >= required:
             return ""
-        return next(f"{error} (from {cluster})" for cluster, error in results_by_cluster().items() if error)
+        return next(
+            f"{error} (from {cluster})" for cluster, error in results_by_cluster().items() if error
+        )
 
     def _live_reports(self) -> Iterator[tuple[str, GatewayReport]]:
         since = time.time() - 2 * HEARTBEAT_SECONDS

@@ -13,10 +13,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
+from smartgw.base.encryption import DecryptionError
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import DecryptionError
 from smartgw.features.apps.queries import changed_apps
-from smartgw.features.certificates.acme.authorities import LOCAL, CaAccounts
+from smartgw.features.certificates.acme.accounts import LOCAL, CaAccounts
 from smartgw.features.certificates.acme.dns_challenge import PROPAGATION_SECONDS
 from smartgw.features.certificates.acme.inventory import (
     PLATFORM,
@@ -41,7 +41,7 @@ from smartgw.features.certificates.status import CertificateOverview
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.domains.records import DOMAINS
 from smartgw.features.domains.scheduler import FairSlots
-from smartgw.state.desired import StateDiff
+from smartgw.state.config_state import StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import OrderFailed
 from smartgw_certs.admission import Obstacle
@@ -133,7 +133,9 @@ class RenewalWindows:
         name = record.names[0]
         if record.authority not in ("", LOCAL) and self._tracked.get(name) != record.id:
             self._tracked[name] = record.id
-            wait = 0.0 if fresh else RENEWAL_POLL_SECONDS * self._propagation.hash_fraction(record.id)
+            wait = (
+                0.0 if fresh else RENEWAL_POLL_SECONDS * self._propagation.hash_fraction(record.id)
+            )
             self._schedule(name, record.id, wait)
 
     def _schedule(self, name: str, id: str, wait: float) -> None:
@@ -226,7 +228,9 @@ class OrderScheduler:
         self._serve = serve
         self._wake = asyncio.Event()
         # Cached certificates are served at once, so planning can wait until the gateway is ready.
-        self._backlog = Backlog(self._wake.set, ANNOUNCE_DELAY_SECONDS if inventory.bucket.position[1] else 0.0)
+        self._backlog = Backlog(
+            self._wake.set, ANNOUNCE_DELAY_SECONDS if inventory.bucket.position[1] else 0.0
+        )
         self._pending: dict[str, PendingOrder] = {}
         self._queue: list[tuple[float, str]] = []
         self._attempts: dict[str, asyncio.Task[None]] = {}

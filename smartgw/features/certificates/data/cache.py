@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.os.record_file import RecordFile
-from smartgw.base.vault import DecryptionError, Encryptor
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw_certs.checks import CertificateRefused, load_certificate
-from smartgw_certs.choice import Certificate
+from smartgw_certs.selection import Certificate
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _MAX_CACHED: Final = 1_000
@@ -53,7 +53,9 @@ class CertificateCache:
         if matches is None:
             parent = hostname.partition(".")[2]
             candidates = self.by_name(hostname, f"{WILDCARD}{parent}", parent)
-            matches = self._lookups[hostname] = [candidate for candidate in candidates if candidate.covers(hostname)]
+            matches = self._lookups[hostname] = [
+                candidate for candidate in candidates if candidate.covers(hostname)
+            ]
         return matches
 
     def by_name(self, *names: str) -> list[Certificate]:
@@ -99,7 +101,9 @@ class CertificateCache:
                 ignore_validity=True,
             )
         except DecryptionError as error:
-            self.decrypt_error = f"the private key of {record.names[0]} cannot be decrypted: {error}"
+            self.decrypt_error = (
+                f"the private key of {record.names[0]} cannot be decrypted: {error}"
+            )
             _log.error("certificates: %s", self.decrypt_error)
         except CertificateRefused as rejection:
             _log.error(

@@ -18,8 +18,8 @@ from smartgw.base.telemetry.problem import (
     Severity,
     Subject,
 )
-from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, peek, load_certificate
-from smartgw_certs.choice import Certificate
+from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate, peek
+from smartgw_certs.selection import Certificate
 from smartgw_hosts.file_watch import FileWatch
 
 POLL_SECONDS: Final = 1.0
@@ -60,7 +60,9 @@ def read_files(certificate: Path, key: Path, *, ignore_validity: bool = False) -
         OSError: A file cannot be read.
     """
     pem, key_pem = certificate.read_bytes(), key.read_bytes()
-    return load_certificate(pem, key_pem, time.time(), by_operator=True, ignore_validity=ignore_validity)
+    return load_certificate(
+        pem, key_pem, time.time(), by_operator=True, ignore_validity=ignore_validity
+    )
 
 
 class _WatchedCertificate:
@@ -108,7 +110,9 @@ class _WatchedCertificate:
         name = file.name if current is None else min(current.names)
         facts = {
             "name": name,
-            "ends": "cannot be replaced" if self.rejection and remaining > 0 else describe_expiry(remaining),
+            "ends": "cannot be replaced"
+            if self.rejection and remaining > 0
+            else describe_expiry(remaining),
             "why": f"; {self.rejection}" if self.rejection else "",
             "effect": "No impact yet." if remaining > 0 else "Browsers refuse to connect.",
             "next": f"Write a new certificate to {file}. The gateway reloads it automatically.",

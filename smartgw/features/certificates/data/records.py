@@ -14,14 +14,14 @@ from pydantic import Field
 from smartgw.base.codec import OPTIONAL, Codec
 from smartgw_certs.schedule import (
     MAX_FAILURES_PER_HOUR,
-    RetryDecision,
     Failures,
     IssuedCertificate,
     Period,
+    RetryDecision,
     earliest_reissue,
+    earliest_retry,
     next_attempt,
     next_preflight,
-    earliest_retry,
 )
 from smartgw_hosts.protocol.strict_json import parse_object
 

@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from smartgw.base.encryption import load_encryptor
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import Finding
-from smartgw.base.vault import load_encryptor
 from smartgw.features.certificates.data.files import POLL_SECONDS, WatchedCertificates
 from smartgw.features.certificates.settings import CertificateFiles, CertsConfig
 from smartgw.proxy.https import HttpsRules

@@ -15,9 +15,9 @@ from typing import Any, Final
 from smartgw.base.rights import Right
 from smartgw.control.api import models
 from smartgw.control.api.operations import (
-    OperationScope,
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
@@ -57,14 +57,14 @@ from smartgw.features.dns.records import head_key, is_inventory
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim, claim_of_key
 from smartgw.features.rollouts.api import RolloutsApi
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import (
     MAX_CHANGE,
     ChangeRefused,
     Committed,
     Conflict,
-    StateStore,
     NameTaken,
+    StateStore,
     StateUnavailable,
     authorship,
     note_unchanged,
@@ -92,7 +92,9 @@ class ZoneResults:
         if not self.changed:
             return error
         stored = ", ".join(item["record"] for item in self.changed)
-        return error.with_message(f"{error.message} (already stored: {stored}; apply the change again)")
+        return error.with_message(
+            f"{error.message} (already stored: {stored}; apply the change again)"
+        )
 
 
 async def apply_zones(
@@ -201,7 +203,9 @@ def authorize(call: Call, document: ChangeDocument, desired: ConfigState, *, dry
             call.allow(None)
         elif not call.can_access(app_tenant(desired, app_id)):
             owner_key = app_key(app_id)
-            is_new = owner_key not in desired.records and (owner_key in apps or owner_key in document.invalid)
+            is_new = owner_key not in desired.records and (
+                owner_key in apps or owner_key in document.invalid
+            )
             if content is None and not is_new:
                 del document.contents[key]  # deleting a missing record is not an error
             elif not is_new:
@@ -242,7 +246,9 @@ def _app_of(key: str) -> str:
 
 
 MAX_BYTES: Final = 8 << 20
-_ZONES_NOT_RESTORED: Final = "a rollback does not restore zones; to undo a zone, apply its earlier file"
+_ZONES_NOT_RESTORED: Final = (
+    "a rollback does not restore zones; to undo a zone, apply its earlier file"
+)
 _STORED_RESPONSE = ResponseSpec(
     200, "The change was stored, had no effect, or passed a dry run.", AppliedChange
 )
@@ -336,7 +342,12 @@ class ApplyApi(Endpoints, tag="changes"):
         except ChangeRefused as rejection:
             if not zones.changed:
                 raise
-            error = ApiError(rejection.status, rejection.reason, str(rejection), extra_fields=rejection.extra_fields)
+            error = ApiError(
+                rejection.status,
+                rejection.reason,
+                str(rejection),
+                extra_fields=rejection.extra_fields,
+            )
             raise zones.explain(error) from None
         except ApiError as error:
             raise zones.explain(error) from None
@@ -392,7 +403,9 @@ class ApplyApi(Endpoints, tag="changes"):
         """
         try:
             past = await past_change(self._durable(), body.generation)
-            if past and not await can_access_past_change(call, past, self._durable(), body.generation):
+            if past and not await can_access_past_change(
+                call, past, self._durable(), body.generation
+            ):
                 past = None
         except StateUnavailable as error:
             raise not_stored(error) from None
@@ -495,7 +508,9 @@ class ApplyApi(Endpoints, tag="changes"):
         document = outcome.planned.document
         committed = outcome.committed
         rollout = outcome.rollout
-        changed = await self._executor.run(call.tenants, _changed_records, document, committed, dry_run)
+        changed = await self._executor.run(
+            call.tenants, _changed_records, document, committed, dry_run
+        )
         note_unchanged(committed.before, document.contents.keys() - committed.change.keys())
         advice = [*outcome.planned.advice, *_exposure_warnings(committed), *zones.advice]
         if not dry_run:
@@ -521,7 +536,9 @@ class ApplyApi(Endpoints, tag="changes"):
             {
                 "generation": committed.generation,
                 "changed": changed,
-                "unchanged": len(document.keys() - {key_for_name(item["record"]) for item in changed}),
+                "unchanged": len(
+                    document.keys() - {key_for_name(item["record"]) for item in changed}
+                ),
                 "orphaned": [*map(path_of, outcome.planned.orphans)],
                 "advice": advice,
                 "dry_run": dry_run,
@@ -602,7 +619,8 @@ def _check_not_modified(desired: ConfigState, past: Sequence[PastRecord]) -> Non
     ]
     if modified:
         message = (
-            f"records changed since then: {summarize_names(modified)}; a forced rollback also undoes those "
+            f"records changed since then: {summarize_names(modified)}; a forced rollback also "
+            "undoes those "
             "changes"
         )
         raise ApiError(409, "changed_since", message, extra_fields={"records": modified})
@@ -616,7 +634,9 @@ def _conflict_pointer(document: ChangeDocument, error: NameTaken) -> str:
     return ""
 
 
-def _changed_records(document: ChangeDocument, committed: Committed, in_full: bool) -> list[dict[str, Any]]:
+def _changed_records(
+    document: ChangeDocument, committed: Committed, in_full: bool
+) -> list[dict[str, Any]]:
     """Return each changed record as a `ChangedRecord`. Rules are a digest unless `in_full`."""
     before = committed.before
     # A domain that moves is also released by its former app.

@@ -9,7 +9,7 @@ from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
-from smartgw.features.apps.queries import referenced_apps, get_app, is_catalog_only
+from smartgw.features.apps.queries import get_app, is_catalog_only, referenced_apps
 from smartgw.features.apps.records import app_key, app_of_key
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord
@@ -25,9 +25,9 @@ from smartgw.features.dns.records import is_inventory, origin_of_key
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.rollouts.records import active_rollouts
 from smartgw.routing.access_policy import OPEN_ACCESS
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
-from smartgw.state.kinds import path_of, describe_key
+from smartgw.state.kinds import describe_key, path_of
 
 _SAFE_PRUNE_COUNT: Final = 10
 """This many records can be pruned even if they are the majority of a manager's records."""
@@ -52,10 +52,15 @@ def find_orphans(
     mentioned = document.keys()
     orphans = sorted((key for key in managed if key not in mentioned), key=path_of)
     retained_count = len(document.written_keys().intersection(managed))
-    if guard and orphans and (not retained_count or len(orphans) > max(retained_count, _SAFE_PRUNE_COUNT)):
+    if (
+        guard
+        and orphans
+        and (not retained_count or len(orphans) > max(retained_count, _SAFE_PRUNE_COUNT))
+    ):
         message = (
             f"Pruning would delete {len(orphans):,} of the {len(managed):,} records of manager "
-            f'"{manager.name}": {summarize_names(map(path_of, orphans))}. Check that you passed the right '
+            f'"{manager.name}": {summarize_names(map(path_of, orphans))}. Check that you passed '
+            "the right "
             "files. If you did, repeat the command with --force."
         )
         raise ChangeRefused("unsafe_prune", message)
@@ -98,7 +103,11 @@ def assignments_for_rollback(
 def may_have_changed_zones(past: Sequence[PastRecord], inventories: Inventories) -> bool:
     """Return whether zones may have been applied with a past change, which does not list them."""
     inventory_records = (record for record in past if is_inventory(record.key))
-    keys = {key for record in inventory_records for key in read_inventory(record.before) | read_inventory(record.after)}
+    keys = {
+        key
+        for record in inventory_records
+        for key in read_inventory(record.before) | read_inventory(record.after)
+    }
     for manager in {inventories.manager_of(record.key) for record in past}:
         if manager is not None:
             keys |= inventories.keys_of(manager)
@@ -114,7 +123,9 @@ def stale_keys(desired: ConfigState, inventories: Inventories, manager: Manager)
 
     yield from filter(is_stale, inventories.keys_of(manager))
     peers = map(inventories.keys_of, inventories.peers_of(manager))
-    for keys in islice((keys for keys in peers if all(map(is_stale, keys))), _MAX_INVENTORY_CLEANUPS):
+    for keys in islice(
+        (keys for keys in peers if all(map(is_stale, keys))), _MAX_INVENTORY_CLEANUPS
+    ):
         yield from keys
 
 
@@ -155,9 +166,13 @@ class Deletions:
 
     def check(self, desired: ConfigState, change: StateChange) -> None:
         """Raise ApiError if a change deletes an app that is in use or would become public."""
-        deleted = (key for key, record in desired.effective_change(change).items() if record is None)
+        deleted = (
+            key for key, record in desired.effective_change(change).items() if record is None
+        )
         if app_ids := [*filter(None, map(app_of_key, deleted))]:
-            _reject_if_in_use(self._references.referrers_of(desired.with_change(change)[0], app_ids))
+            _reject_if_in_use(
+                self._references.referrers_of(desired.with_change(change)[0], app_ids)
+            )
             for app_id in app_ids:
                 self._check_closed(desired, app_id)
                 if is_catalog_only(desired, app_id) and self._is_announced(app_id):
@@ -217,8 +232,14 @@ class Deletions:
 def _reject_if_in_use(referrers: Mapping[str, Sequence[str]]) -> None:
     uses = [(app_id, describe_key(key)) for app_id, keys in referrers.items() for key in keys]
     if uses:
-        summary = "; ".join(f"app {app_id} is needed by {user}" for app_id, user in uses[:_MAX_USES_IN_MESSAGE])
-        more = f"; and {len(uses) - _MAX_USES_IN_MESSAGE} more" if len(uses) > _MAX_USES_IN_MESSAGE else ""
+        summary = "; ".join(
+            f"app {app_id} is needed by {user}" for app_id, user in uses[:_MAX_USES_IN_MESSAGE]
+        )
+        more = (
+            f"; and {len(uses) - _MAX_USES_IN_MESSAGE} more"
+            if len(uses) > _MAX_USES_IN_MESSAGE
+            else ""
+        )
         listed = [{"app_id": app_id, "by": user} for app_id, user in uses[:_MAX_USES_IN_DETAILS]]
         message = f"{summary}{more}; delete or update those records too"
         raise ApiError(409, "in_use", message, extra_fields={"uses": listed})

@@ -29,10 +29,10 @@ from smartgw.features.apps.records import (
     RulesHead,
     RulesPart,
     app_key,
-    split_rules,
     app_of_rules_key,
     rules_key,
     rules_part_key,
+    split_rules,
     upstream_apps,
     with_facts,
     with_later_facts,
@@ -52,7 +52,7 @@ from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused
-from smartgw.state.desired import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import MAX_CHANGE
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, path_of
 from smartgw_dns.zones.records import absolute, read_name
@@ -99,12 +99,12 @@ class ChangeWrite(Model):
         description="Zones, keyed by name. Each has `text`, the zone file.",
     )
     tenants: dict[str, Any] = Field(default={}, examples=[{}], description="Tenants, keyed by ID.")
-    manager: Annotated[str, Field(min_length=1, max_length=255), checked_by(_check_manager)] | None = (
-        Field(
-            default=None,
-            examples=["platform"],
-            description="The name of the manager that tracks these records for `prune`.",
-        )
+    manager: (
+        Annotated[str, Field(min_length=1, max_length=255), checked_by(_check_manager)] | None
+    ) = Field(
+        default=None,
+        examples=["platform"],
+        description="The name of the manager that tracks these records for `prune`.",
     )
     prune: bool = Field(
         default=False,
@@ -272,7 +272,9 @@ class ChangeDocument:
             return {key_of(released): released, key: claim}
         # A verified claim is not activated here. Its next check determines whether the domain is
         # free.
-        claim = requested_claim(before, domain, requested.app_id, mapped=requested.mapped, held=True)
+        claim = requested_claim(
+            before, domain, requested.app_id, mapped=requested.mapped, held=True
+        )
         return {key: claim if claim == before else replace(claim, asked=time.time())}
 
     def _preserve_current_state(
@@ -287,7 +289,11 @@ class ChangeDocument:
         if not isinstance(current, App):
             return requested
         if isinstance(undone, App) and with_facts(undone, current) != undone:
-            return with_later_facts(requested, undone, current) if isinstance(requested, App) else current
+            return (
+                with_later_facts(requested, undone, current)
+                if isinstance(requested, App)
+                else current
+            )
         if isinstance(requested, App) and key in self.stateless:
             return replace(requested, state=current.state)
         return requested
@@ -421,7 +427,9 @@ def _collect_errors(pointer: str, document: ChangeDocument) -> Iterator[None]:
     except BadBody as error:
         document.errors += ((pointer + location, message) for location, message in error.faults)
     except RulesRefused as error:
-        document.errors += ((pointer + violation.pointer, violation.message) for violation in error.faults)
+        document.errors += (
+            (pointer + violation.pointer, violation.message) for violation in error.faults
+        )
     except ValueError as error:
         document.errors.append((pointer, str(error)))
 

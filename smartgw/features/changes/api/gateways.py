@@ -9,9 +9,9 @@ from pydantic import Field
 from smartgw.base.telemetry.metrics import Family, by_label
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
-    OperationScope,
     Call,
     Endpoints,
+    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
@@ -120,14 +120,23 @@ class GatewaysApi(Endpoints, tag="changes"):
 
     def _position(self) -> tuple[int, int]:
         durable = self._gateway.store
-        return (0, 0) if durable is None else (durable.state.generation, durable.state.generation_offset)
+        return (
+            (0, 0)
+            if durable is None
+            else (durable.state.generation, durable.state.generation_offset)
+        )
 
     def _rows(self) -> list[dict[str, Any]]:
         reports = sorted(self._gateway.heartbeat.state_peers(), key=lambda pair: pair[0].name)
         presence_by_name = {item.report.name: item for item in self._gateway.heartbeat.presence()}
-        return [self._row(report, current, presence_by_name.get(report.name)) for report, current in reports]
+        return [
+            self._row(report, current, presence_by_name.get(report.name))
+            for report, current in reports
+        ]
 
-    def _row(self, report: GatewayReport, current: bool, presence: Presence | None) -> dict[str, Any]:
+    def _row(
+        self, report: GatewayReport, current: bool, presence: Presence | None
+    ) -> dict[str, Any]:
         seconds = 0.0 if presence is None else presence.seconds
         (target_generation, lift), state = self._position(), report.state
         refused = () if state is None else state.refused

@@ -94,7 +94,9 @@ class ChangesApi(Endpoints, tag="gateway"):
         """
         durable = self._gateway.store
         if self._history_task is None and durable is not None and durable.age == 0:
-            self._history_task = asyncio.create_task(self._load_history(durable), name="past changes")
+            self._history_task = asyncio.create_task(
+                self._load_history(durable), name="past changes"
+            )
         if self._history_task is not None and not self._history_task.done():
             await asyncio.wait((self._history_task,), timeout=_HISTORY_LOAD_TIMEOUT)
         changes, total = self._gateway.changes.find(query.match, query.limit)
@@ -119,7 +121,12 @@ class ChangesApi(Endpoints, tag="gateway"):
             message = f"no recent change has the request ID {request_id}; see the audit log"
             raise ApiError(404, "unknown_change", message, parameter="request_id")
         full = [
-            {**_change_summary(change), "before": change.before, "after": change.after, "truncated": change.cut}
+            {
+                **_change_summary(change),
+                "before": change.before,
+                "after": change.after,
+                "truncated": change.cut,
+            }
             for change in changes
         ]
         return Reply({"changes": full})

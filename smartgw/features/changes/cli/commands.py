@@ -9,8 +9,15 @@ from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, connect,
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument
-from smartgw.cli.wait import WAIT_OPTIONS, print_write_result, connect_for_write
-from smartgw.features.changes.cli.files import FILES, NOTE, PRUNING, ChangeFiles, describe_change, prune_options
+from smartgw.cli.wait import WAIT_OPTIONS, connect_for_write, print_write_result
+from smartgw.features.changes.cli.files import (
+    FILES,
+    NOTE,
+    PRUNING,
+    ChangeFiles,
+    describe_change,
+    prune_options,
+)
 from smartgw.features.rollouts.cli import ROLLOUT_OPTIONS, begin_rollout, requested_rollout
 
 APPLY_EXAMPLES = f"""\
@@ -91,7 +98,8 @@ def _changes(args: argparse.Namespace) -> int:
             str(change.get("generation") or "-"),
             change["time"][:19],
             change["author"],
-            f"{change['action']} {change['subject']}" + (f" ({change['note']})" if change.get("note") else ""),
+            f"{change['action']} {change['subject']}"
+            + (f" ({change['note']})" if change.get("note") else ""),
         )
         for change in result["changes"]
     ]

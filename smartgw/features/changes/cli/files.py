@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.source_lines import SourceLines
-from smartgw.cli.client import ApiResponse, ApiClient, response_body
+from smartgw.cli.client import ApiClient, ApiResponse, response_body
 from smartgw.cli.errors import CommandError
 from smartgw.cli.files import read_source
 from smartgw.cli.output import plural
@@ -89,7 +89,8 @@ class ChangeFiles:
             response = _post(api, query, document)  # the gateway is too old to have managers
         if errors := response.detail("errors"):
             lines = [
-                self._with_location(item["pointer"], f"{item['pointer']}: {item['message']}") for item in errors
+                self._with_location(item["pointer"], f"{item['pointer']}: {item['message']}")
+                for item in errors
             ]
             raise CommandError("\n".join((f"{len(lines)} errors; nothing was stored", *lines)))
         if pointer := response.detail("pointer"):
@@ -131,7 +132,11 @@ class ChangeFiles:
                 self._document[section] = (existing or {}) | value
                 for name in value:
                     self._claim(f"/{section}/{name.replace('~', '~0').replace('/', '~1')}", file)
-            elif section == "delete" and isinstance(value, list) and isinstance(existing, list | None):
+            elif (
+                section == "delete"
+                and isinstance(value, list)
+                and isinstance(existing, list | None)
+            ):
                 names = self._document[section] = [*(existing or ()), *value]
                 for number in range(len(existing or ()), len(names)):
                     self._claim(f"/delete/{number}", file)
@@ -236,7 +241,10 @@ def describe_change(applied: Mapping[str, Any]) -> Iterator[str]:
     elif dry_run:
         yield f"{plural(len(changed), 'records')} would change{unchanged_note}"
     elif "rollout" not in applied:
-        yield f"generation {applied['generation']}: {plural(len(changed), 'records')} changed{unchanged_note}"
+        yield (
+            f"generation {applied['generation']}: {plural(len(changed), 'records')} "
+            f"changed{unchanged_note}"
+        )
 
 
 def diff_lines(path: str, before: Any, after: Any) -> Iterator[str]:

@@ -16,7 +16,14 @@ from textual.widgets import DataTable, Input, Static
 
 from smartgw.cli.client import ApiEndpoint
 from smartgw.cli.output import sanitize
-from smartgw.features.dashboard.cli.top_views import VIEWS, ViewData, View, ViewRow, filter_and_sort, load
+from smartgw.features.dashboard.cli.top_views import (
+    VIEWS,
+    View,
+    ViewData,
+    ViewRow,
+    filter_and_sort,
+    load,
+)
 
 REFRESH_INTERVAL: Final = 2.0
 """Seconds between refreshes."""
@@ -220,7 +227,10 @@ class Top(App[None]):
         self._view = view
         self._data = None
         self._column = None
-        names = (f"[{candidate.title}]" if candidate is view else f" {candidate.title} " for candidate in VIEWS)
+        names = (
+            f"[{candidate.title}]" if candidate is view else f" {candidate.title} "
+            for candidate in VIEWS
+        )
         self.query_one("#views", Static).update(Text("".join(names) + "   ? keys"))
         self._draw_headers()
         self._draw()

@@ -8,7 +8,7 @@ from typing import Any, Final
 from smartgw.cli.client import ApiClient, ApiEndpoint, query_gateways
 from smartgw.cli.errors import CommandError
 from smartgw.cli.installation import CLUSTER_COLUMNS, cluster_rows, merge
-from smartgw.cli.output import sanitize, duration
+from smartgw.cli.output import duration, sanitize
 from smartgw.cli.tables import active_problems
 
 MAX_VIEW_ROWS = 1000
@@ -98,7 +98,10 @@ def load(view: View, gateways: Sequence[ApiEndpoint]) -> ViewData:
     explanation = [str(entry["error"]).partition("; ")[0] for entry in found if "error" in entry]
     explanation += [entry["refused"] for entry in responses if "refused" in entry and not rows]
     if any(_has_more_pages(entry[view.path]) for entry in _responses_with(responses, view.path)):
-        explanation.append(f"showing only the first {MAX_VIEW_ROWS:,}; run smartgw {view.title.lower()} to list all")
+        explanation.append(
+            f"showing only the first {MAX_VIEW_ROWS:,}; run smartgw {view.title.lower()} to list "
+            "all"
+        )
     return ViewData(
         [*rows.values()],
         _state(responses),
@@ -127,7 +130,9 @@ def _sort_key(cell: str | DurationCell) -> tuple[float, str]:
 def _state(responses: Sequence[GatewayResponses]) -> str:
     if not responses:
         return "no gateway is responding"
-    severities = [entry["severity"] for entry in active_problems(entry["problems"] for entry in responses)]
+    severities = [
+        entry["severity"] for entry in active_problems(entry["problems"] for entry in responses)
+    ]
     counts = [
         f"{_SEVERITY_SYMBOLS[severity]} {severities.count(severity)} {severity}"
         for severity in _SEVERITY_SYMBOLS
@@ -202,12 +207,20 @@ def _app(app_id: str, cluster: str, hosts: Mapping[str, int], known: Mapping[str
 
 
 def _clusters(responses: Sequence[GatewayResponses]) -> Iterator[ViewRow]:
-    overview = merge([entry["installation"] for entry in _responses_with(responses, "installation")])
+    overview = merge(
+        [entry["installation"] for entry in _responses_with(responses, "installation")]
+    )
     for cells in cluster_rows(overview, active_problems(entry["problems"] for entry in responses)):
         cluster, state, gateways, *_ = cells
         needs_attention = state not in ("active", "alone")
         text = f"{cluster} is {state}; its gateways: {gateways}"
-        yield ViewRow(key=cluster, needs_attention=needs_attention, cells=cells, text=text, detail_command=("explain", cluster))
+        yield ViewRow(
+            key=cluster,
+            needs_attention=needs_attention,
+            cells=cells,
+            text=text,
+            detail_command=("explain", cluster),
+        )
 
 
 def _domains(responses: Sequence[GatewayResponses]) -> Iterator[ViewRow]:
@@ -221,7 +234,9 @@ def _domains(responses: Sequence[GatewayResponses]) -> Iterator[ViewRow]:
                 cells=(entry["domain"], entry["app_id"], state, entry["hint"]),
                 text=f"{entry['domain']} of {entry['app_id']} is {state}. {entry['hint']}",
                 detail_command=("domains", "show", entry["domain"]),
-                change=_command("domains", "check" if needs_attention else "delete", entry["domain"]),
+                change=_command(
+                    "domains", "check" if needs_attention else "delete", entry["domain"]
+                ),
             )
 
 

@@ -31,7 +31,7 @@ from smartgw.features.dns.api.writes import ZoneWrites
 from smartgw.features.dns.service import Nameserver
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_dns.dns_answer import DnsAnswer
-from smartgw_dns.dnssec.signed_zone import SignedZone, matches, local_parent_zone
+from smartgw_dns.dnssec.signed_zone import SignedZone, local_parent_zone, matches
 from smartgw_dns.dnssec.signer import ALGORITHM, SHA256, ds_of, key_tag
 from smartgw_dns.dnssec.signing import WEEK, SigningState, UnsafeStep, ZoneKey, next_step
 from smartgw_dns.zones.edits import is_higher
@@ -71,7 +71,9 @@ class UnsignQuery(ForceQuery):
 _PATH = "/api/v3/dns/zones/{zone}/dnssec"
 _STATE = ResponseSpec(200, "The zone's keys and the next step.", SigningResource)
 _UNSAFE = ResponseSpec(409, "The operation could make DNSSEC validation fail.", models.Error)
-_UNAVAILABLE = ResponseSpec(503, "Zones are still loading or cannot be changed right now.", models.Error)
+_UNAVAILABLE = ResponseSpec(
+    503, "Zones are still loading or cannot be changed right now.", models.Error
+)
 
 
 class DnssecApi(Endpoints, tag="zones"):
@@ -97,7 +99,9 @@ class DnssecApi(Endpoints, tag="zones"):
         zone that no resolver has cached.
         """
         origin, force = path_origin(call), is_set(call.query.force)
-        return await self._run_step(call, "zone.sign", lambda dns: dns.keys.sign(origin, force=force))
+        return await self._run_step(
+            call, "zone.sign", lambda dns: dns.keys.sign(origin, force=force)
+        )
 
     @endpoint("POST", f"{_PATH}/roll", _STATE, _UNSAFE, _UNAVAILABLE, query=ForceQuery)
     async def roll_zone_key(self, call: Call) -> Reply:
@@ -107,7 +111,9 @@ class DnssecApi(Endpoints, tag="zones"):
         rollover, `force` removes the old key immediately.
         """
         origin, force = path_origin(call), is_set(call.query.force)
-        return await self._run_step(call, "zone.roll", lambda dns: dns.keys.roll(origin, force=force))
+        return await self._run_step(
+            call, "zone.roll", lambda dns: dns.keys.roll(origin, force=force)
+        )
 
     @endpoint("DELETE", _PATH, _STATE, _UNSAFE, _UNAVAILABLE, query=UnsignQuery)
     async def unsign_zone(self, call: Call) -> Reply:
@@ -170,7 +176,11 @@ class DnssecApi(Endpoints, tag="zones"):
         dns.check_soon(origin)
         current = self._zone(origin)
         servers = [
-            {"server": server, "serial": response.serial, "error": _serial_error(response, zone, current)}
+            {
+                "server": server,
+                "serial": response.serial,
+                "error": _serial_error(response, zone, current),
+            }
             for server, response in (listed | secondaries).items()
         ]
         parent_results = [
@@ -181,12 +191,21 @@ class DnssecApi(Endpoints, tag="zones"):
             }
             for server, response in parent.items()
         ]
-        problems = [f"{result['server']} {result['error']}" for result in servers if result["error"]]
+        problems = [
+            f"{result['server']} {result['error']}" for result in servers if result["error"]
+        ]
         problems += [
-            f"parent server {result['server']} {result['error']}" for result in parent_results if result["error"]
+            f"parent server {result['server']} {result['error']}"
+            for result in parent_results
+            if result["error"]
         ]
         problems += _local_problems(dns, current, parent_found=bool(parent))
-        body = {"serial": zone.serial, "servers": servers, "parent": parent_results, "problems": problems}
+        body = {
+            "serial": zone.serial,
+            "servers": servers,
+            "parent": parent_results,
+            "problems": problems,
+        }
         return Reply({**body, "dnssec": self._signing_json(origin)})
 
     def _zone(self, origin: bytes) -> Zone:
@@ -197,7 +216,10 @@ class DnssecApi(Endpoints, tag="zones"):
 
     def _signing_json(self, origin: bytes) -> dict[str, Any]:
         zone, dns = self._zone(origin), self._writes.loaded()
-        signing, parent_is_hosted = dns.keys.signing(origin), local_parent_zone(dns.zones.catalog, origin) is not None
+        signing, parent_is_hosted = (
+            dns.keys.signing(origin),
+            local_parent_zone(dns.zones.catalog, origin) is not None,
+        )
         return {
             "zone": text_of(origin),
             "state": SigningState.UNSIGNED if signing is None else signing.state,
@@ -209,7 +231,8 @@ class DnssecApi(Endpoints, tag="zones"):
             "expires_at": rfc3339(zone.signer.validity[1])
             if isinstance(zone, SignedZone)
             else None,
-            "next_step": signing and next_step(signing, dns.keys.clock(), own_parent=parent_is_hosted),
+            "next_step": signing
+            and next_step(signing, dns.keys.clock(), own_parent=parent_is_hosted),
         }
 
 

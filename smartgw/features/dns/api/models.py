@@ -302,7 +302,10 @@ class RRsetWrite(Model):
 
     ttl: Seconds = Field(examples=[300])
     rdata: list[Rdata] = Field(
-        min_length=1, max_length=MAX_RRSET_RECORDS, examples=[["192.0.2.10"]], description=_RDATA_TEXT
+        min_length=1,
+        max_length=MAX_RRSET_RECORDS,
+        examples=[["192.0.2.10"]],
+        description=_RDATA_TEXT,
     )
 
 

@@ -176,7 +176,9 @@ class Resolve(Endpoints, tag="dns"):
                 questions.append(_parse_question(query, pointer=f"/queries/{number}"))
         errors.raise_if_any()
         dns, forwarder = await self._charge(call, len(questions))
-        results = await asyncio.gather(*(_answer(dns, forwarder, *question) for question in questions))
+        results = await asyncio.gather(
+            *(_answer(dns, forwarder, *question) for question in questions)
+        )
         return Reply({"results": results}, headers=_cache_headers(map(cache_seconds, results)))
 
     @endpoint(

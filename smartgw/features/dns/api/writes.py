@@ -22,11 +22,11 @@ from weakref import WeakValueDictionary
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import Call, Reply
 from smartgw.control.api.resources import (
+    conditional_tags,
     etag_of,
     newer_version,
     no_state,
     not_stored,
-    conditional_tags,
     unavailable,
 )
 from smartgw.control.api.responses import ApiError, Tags, preconditions_hold
@@ -34,7 +34,7 @@ from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.records import ZoneHead, head_key, part_key
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.store import ZoneStore
-from smartgw.state.desired import Skipped, Stored, is_newer
+from smartgw.state.config_state import Skipped, Stored, is_newer
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_dns.dnssec.signed_zone import (
     SignedZone,
@@ -44,7 +44,7 @@ from smartgw_dns.dnssec.signed_zone import (
     local_parent_zone,
 )
 from smartgw_dns.dnssec.signing import UnsafeStep
-from smartgw_dns.doh_json import differences_json, difference_size
+from smartgw_dns.doh_json import difference_size, differences_json
 from smartgw_dns.zones.catalog import DS, Catalog
 from smartgw_dns.zones.changes import Differences, compare, compare_zone_presence
 from smartgw_dns.zones.edits import Change, EditRefused, difference, edit
@@ -162,7 +162,10 @@ class ZoneWrites:
     async def change(self, call: Call, change: ZoneChange) -> Reply:
         """Plan, check and commit a change if the request's conditions hold. Raises ApiError."""
         async with contextlib.nullcontext() if change.dry_run else self._zone_lock(change.origin):
-            match, none_match = conditional_tags(call, "If-Match"), conditional_tags(call, "If-None-Match")
+            match, none_match = (
+                conditional_tags(call, "If-Match"),
+                conditional_tags(call, "If-None-Match"),
+            )
             for _ in range(_MAX_ATTEMPTS):
                 attempt = await self._plan(change, match, none_match)
                 before = attempt.before
@@ -202,7 +205,9 @@ class ZoneWrites:
             dns.check_soon(origin)
             with _as_api_errors():
                 await dns.keys.check_end(origin, store=False)
-        attempt.effects = await self._work(attempt.large, _changed_answers, dns.zones.catalog, attempt)
+        attempt.effects = await self._work(
+            attempt.large, _changed_answers, dns.zones.catalog, attempt
+        )
         attempt.large = attempt.large or _has_large_effects(attempt.effects)
 
     async def _commit(self, call: Call, attempt: _Attempt) -> Reply:
@@ -211,12 +216,16 @@ class ZoneWrites:
         with _as_api_errors():
             after = await _store(attempt)
         subject = {"zone": text_of(change.origin), **change.subject}
-        states = await self._work(attempt.large, _audit_states, attempt.before, after, attempt.effects)
+        states = await self._work(
+            attempt.large, _audit_states, attempt.before, after, attempt.effects
+        )
         await self._audit.record(call.service, call.request_id, change.action, subject, *states)
         status = 200 if after is None or change.exists(attempt.before) else 201
         return await self._work(attempt.large, _reply, attempt, after, status)
 
-    async def run_key_step(self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]) -> None:
+    async def run_key_step(
+        self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]
+    ) -> None:
         """Run a DNSSEC key operation, retrying after conflicts. Raises ApiError."""
         async with self._zone_lock(origin):
             for _ in range(_MAX_ATTEMPTS):
@@ -342,7 +351,9 @@ def _is_large(before: Version | None, after: Zone | None) -> bool:
 
 def _has_large_effects(effects: Differences) -> bool:
     answers = (*effects.own, *effects.others)
-    return len(answers) > _MAX_INLINE_ANSWERS or sum(map(difference_size, answers)) > _MAX_INLINE_BYTES
+    return (
+        len(answers) > _MAX_INLINE_ANSWERS or sum(map(difference_size, answers)) > _MAX_INLINE_BYTES
+    )
 
 
 def _unapplied_head(dns: Nameserver, origin: bytes, *, whole: bool) -> Stored | Skipped | None:
@@ -415,7 +426,8 @@ def _reply(attempt: _Attempt, current: Version | None, status: int = 200) -> Rep
         "changed": effects is not _NO_CHANGES,
         "direct": own,
         "indirect": others,
-        "complete": effects.complete and (len(own), len(others)) == (len(effects.own), len(effects.others)),
+        "complete": effects.complete
+        and (len(own), len(others)) == (len(effects.own), len(effects.others)),
         "advice": [
             {"advice": item.advice.value, "name": text_of(item.name), "message": item.message}
             for item in attempt.plan.advice
@@ -428,7 +440,9 @@ def _audit_states(
     before: Version | None, after: Version | None, effects: Differences
 ) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
     """Summarize both versions for the audit log, with the first answers that differ."""
-    changed = differences_json((*effects.own[:_MAX_AUDITED_ANSWERS], *effects.others[:_MAX_AUDITED_ANSWERS]))
+    changed = differences_json(
+        (*effects.own[:_MAX_AUDITED_ANSWERS], *effects.others[:_MAX_AUDITED_ANSWERS])
+    )
     answers = {
         when: {f"{item['name']} {item['type']}": item[when]["records"] for item in changed}
         for when in ("before", "after")
@@ -454,7 +468,9 @@ def _check_conditions(
     if not preconditions_hold(match, if_none_match=None, current=etag):
         detail = "does not exist" if etag is None else f"has the ETag {etag}"
         raise ApiError(412, "precondition_failed", f"the zone {detail}; read it again")
-    if not preconditions_hold(if_match=None, if_none_match=none_match, current=etag if exists else None):
+    if not preconditions_hold(
+        if_match=None, if_none_match=none_match, current=etag if exists else None
+    ):
         raise ApiError(
             412, "precondition_failed", "the zone or record set already exists; read it again"
         )

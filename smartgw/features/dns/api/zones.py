@@ -18,36 +18,42 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import etag_of, conditional_tags
+from smartgw.control.api.resources import conditional_tags, etag_of
 from smartgw.control.api.responses import ApiError, BodyErrors, parameter, unchanged
 from smartgw.features.dns.api import models as zone_forms
 from smartgw.features.dns.api.dnssec import DnssecApi
 from smartgw.features.dns.api.models import (
     SOA_TIMES,
-    parse_addresses,
     apex_records,
-    zone_summary,
-    parse_change,
-    parse_contact,
+    audit_subject,
+    decode_cursor,
     encode_cursor,
-    next_version,
     is_dry_run,
     is_set,
     master_file,
-    path_origin,
-    rrset_page,
-    decode_cursor,
-    path_rrset,
-    parse_rrset,
-    rrsets_json,
+    next_version,
+    parse_addresses,
+    parse_change,
+    parse_contact,
     parse_nameservers,
-    audit_subject,
+    parse_rrset,
+    parse_zone_file,
+    path_origin,
+    path_rrset,
+    rrset_page,
+    rrsets_json,
     unknown_rrset,
     unknown_zone,
     zone_json,
-    parse_zone_file,
+    zone_summary,
 )
-from smartgw.features.dns.api.writes import LARGE_ZONE_RECORDS, Plan, ZoneChange, ZoneWrites, plan_edit
+from smartgw.features.dns.api.writes import (
+    LARGE_ZONE_RECORDS,
+    Plan,
+    ZoneChange,
+    ZoneWrites,
+    plan_edit,
+)
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.records import HEADS, head_key
 from smartgw.features.dns.service import Nameserver
@@ -133,7 +139,9 @@ class ZonesApi(Endpoints, tag="zones"):
         versions = (dns.zones.version(origin) for _, origin in items[: query.limit])
         return Reply(
             {
-                "zones": [zone_summary(version, dns) for version in versions if version is not None],
+                "zones": [
+                    zone_summary(version, dns) for version in versions if version is not None
+                ],
                 "next_cursor": items[query.limit - 1][0].partition(".")[2] if has_more else None,
                 "age_seconds": round(store.age or 0.0, 3),
             },
@@ -187,10 +195,14 @@ class ZonesApi(Endpoints, tag="zones"):
 
         def make(before: Version | None) -> Plan:
             if before is None:
-                changes = apex_records(origin, servers, contact, body.ttl, times, self._first_serial())
+                changes = apex_records(
+                    origin, servers, contact, body.ttl, times, self._first_serial()
+                )
                 return Plan(build(origin, changes), None)
             serial = before.zone.serial
-            return plan_edit(before, apex_records(origin, servers, contact, body.ttl, times, serial))
+            return plan_edit(
+                before, apex_records(origin, servers, contact, body.ttl, times, serial)
+            )
 
         change = ZoneChange(origin, make, action="zone.put", dry_run=is_dry_run(call))
         return await self._writes.change(call, change)
@@ -318,7 +330,10 @@ class ZonesApi(Endpoints, tag="zones"):
 
     async def _rrsets_json(self, items: Sequence[tuple[bytes, RRset]]) -> list[dict[str, Any]]:
         """Return record sets as JSON. This takes a millisecond for 1,000 bytes of rdata."""
-        if sum(len(rdata) for _, rrset in items for rdata in rrset.rdatas) > _MAX_INLINE_RDATA_BYTES:
+        if (
+            sum(len(rdata) for _, rrset in items for rdata in rrset.rdatas)
+            > _MAX_INLINE_RDATA_BYTES
+        ):
             return await self._writes.loaded().executor.run(rrsets_json, items)
         return rrsets_json(items)
 
@@ -369,7 +384,11 @@ class ZonesApi(Endpoints, tag="zones"):
         owner, rdtype = path_rrset(call)
         change = Change(owner, rdtype, rrset=None)
         return await self._edit(
-            call, origin, changes=[change], action="rrset.delete", subject=audit_subject(owner, rdtype)
+            call,
+            origin,
+            changes=[change],
+            action="rrset.delete",
+            subject=audit_subject(owner, rdtype),
         )
 
     async def _edit(
@@ -471,7 +490,9 @@ class ZonesApi(Endpoints, tag="zones"):
 
         def make(before: Version | None) -> Plan:
             if not parsed:
-                parsed.append(parse_zone_file(text, origin, None if before is None else before.zone))
+                parsed.append(
+                    parse_zone_file(text, origin, None if before is None else before.zone)
+                )
             zone, advice = parsed[0]
             if before is not None:
                 zone = keep_ds(self._writes.loaded().zones.catalog, before.zone, zone)
@@ -519,7 +540,9 @@ class ZonesApi(Endpoints, tag="zones"):
                 key = read_name(f"{base}.")
                 written.append(await self._wildcard(call, key, addresses, nameservers))
             except ApiError as error:
-                changed_origins = [item["zone"] for item in written if item["changed"] and not is_dry_run(call)]
+                changed_origins = [
+                    item["zone"] for item in written if item["changed"] and not is_dry_run(call)
+                ]
                 if not changed_origins:
                     raise
                 message = f"{base}: {error.message} (already changed: {', '.join(changed_origins)})"

@@ -4,9 +4,9 @@ import argparse
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from smartgw.cli.client import ApiResponse, ApiClient, action
+from smartgw.cli.client import ApiClient, ApiResponse, action
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import sanitize, print_result, print_lines, table
+from smartgw.cli.output import print_lines, print_result, sanitize, table
 from smartgw.cli.parser import argument
 
 _ZONE = argument("zone", metavar="ZONE", help="zone name")
@@ -80,7 +80,9 @@ def run(api: ApiClient, zone: str, path: str, args: argparse.Namespace) -> int:
     else:
         _show_signing(result)
         if result["state"] == "unsigned" and not result["parent_managed"]:
-            print_lines(["If you gave the registrar a DS record that is not published yet, withdraw it."])
+            print_lines(
+                ["If you gave the registrar a DS record that is not published yet, withdraw it."]
+            )
     return 1 if result.get("problems") else 0
 
 
@@ -113,7 +115,9 @@ def _show_signing(result: Mapping[str, Any]) -> None:
         f"  digest       {key['digest']}",
         "",
         sanitize(f"{result['zone']} IN DS {key['ds']}"),
-        sanitize(f"{result['zone']} IN DNSKEY {key['flags']} 3 {key['algorithm']} {key['public_key']}"),
+        sanitize(
+            f"{result['zone']} IN DNSKEY {key['flags']} 3 {key['algorithm']} {key['public_key']}"
+        ),
         "",
         sep="\n",
     )
@@ -122,7 +126,8 @@ def _show_signing(result: Mapping[str, Any]) -> None:
 
 def _check_lines(result: Mapping[str, Any]) -> Iterator[str]:
     servers = [
-        (item["server"], str(item["serial"] or "-"), item["error"] or "ok") for item in result["servers"]
+        (item["server"], str(item["serial"] or "-"), item["error"] or "ok")
+        for item in result["servers"]
     ]
     parent = [
         (item["server"], ", ".join(map(str, item["key_tags"])) or "-", item["error"] or "ok")

@@ -13,16 +13,24 @@ from smartgw.base.errors import pluralize
 from smartgw.cli.client import (
     GATEWAY_OPTIONS,
     GATEWAY_SELECTION_HELP,
-    ApiResponse,
     ApiClient,
+    ApiResponse,
     action,
     connect,
-    response_body,
     print_list,
+    response_body,
     segment,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import MAX_ROWS, sanitize, duration, listing, print_result, print_lines, table
+from smartgw.cli.output import (
+    MAX_ROWS,
+    duration,
+    listing,
+    print_lines,
+    print_result,
+    sanitize,
+    table,
+)
 from smartgw.cli.parser import Command, argument
 from smartgw.features.dns.cli import dnssec
 from smartgw_dns.zones.provider_files import apex_of
@@ -153,7 +161,9 @@ def _show(api: ApiClient, args: argparse.Namespace) -> None:
         for rrset in rrsets[:MAX_ROWS]
         for rdata in rrset["rdata"]
     ]
-    truncation_note = [f"... and more; smartgw zones export {args.zone}"] if len(rrsets) > MAX_ROWS else []
+    truncation_note = (
+        [f"... and more; smartgw zones export {args.zone}"] if len(rrsets) > MAX_ROWS else []
+    )
     result = {"zone": _dotted(args.zone), "serial": page["serial"], "rrsets": rrsets}
     print_result(args, result, chain(table(rows) if rows else ["no such records"], truncation_note))
 
@@ -209,7 +219,9 @@ def _import(api: ApiClient, args: argparse.Namespace) -> int:
     if len(files) > 1 and not args.json:
         records = sum(item["records"] for item in results)
         summary = f"{pluralize(len(results), 'zone')} with {pluralize(records, 'record')}"
-        print_lines([f"{'Would import' if args.dry_run else 'Imported'} {summary}, {rejected:,} rejected"])
+        print_lines(
+            [f"{'Would import' if args.dry_run else 'Imported'} {summary}, {rejected:,} rejected"]
+        )
     elif results:
         print_result(args, results[0] if len(files) == 1 else {"zones": results}, _effects(results))
     return 1 if rejected else 0

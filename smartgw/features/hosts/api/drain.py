@@ -112,7 +112,9 @@ class DrainApi(Endpoints, tag="gateway"):
         result = {"host": drain.host_id, "cluster": drain.cluster, "drained": not undo}
         action = "drain.undo" if undo else "drain"
         subject = {"host_id": drain.host_id}
-        await self._gateway.audit.record(call.service, call.request_id, action, subject, before, result)
+        await self._gateway.audit.record(
+            call.service, call.request_id, action, subject, before, result
+        )
         pending = await self._wait_for_confirmations(drain) if shared else []
         return Reply({**result, "shared": shared, "pending": pending})
 
@@ -177,7 +179,9 @@ class DrainApi(Endpoints, tag="gateway"):
         assert durable is not None
         answers = await self._gateway.acks.wait(durable.state.generation, CONFIRM_SECONDS)
         remote = {
-            entry.report.name for entry in self._gateway.heartbeat.presence() if entry.report.tenants
+            entry.report.name
+            for entry in self._gateway.heartbeat.presence()
+            if entry.report.tenants
         }
         waiting = {*answers.silent, *answers.refused} - remote
         return sorted(name for name in waiting if name.startswith(f"{drain.cluster}/"))

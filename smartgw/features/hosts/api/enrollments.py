@@ -27,7 +27,7 @@ from smartgw.features.hosts.api.models import (
 )
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.state.desired import ConfigState, Stored
+from smartgw.state.config_state import ConfigState, Stored
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_id
@@ -98,7 +98,8 @@ class TokensApi(Endpoints, tag="enrollments"):
     """API operations for enrollment tokens.
 
     Args:
-        tunnel_address: returns a cluster's tunnel URL, if known, and the keys that hosts should pin.
+        tunnel_address: returns a cluster's tunnel URL, if known, and the keys that hosts should
+            pin.
     """
 
     def __init__(

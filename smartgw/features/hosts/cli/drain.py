@@ -35,7 +35,9 @@ def run(args: argparse.Namespace) -> int:
         raise CommandError("--cluster can only be used together with --host")
     if len(api.gateways) > 1:
         addresses = ", ".join(gateway.address for gateway in api.gateways)
-        raise CommandError(f"the demo has several gateways; choose one with --endpoint: {addresses}")
+        raise CommandError(
+            f"the demo has several gateways; choose one with --endpoint: {addresses}"
+        )
     answer = api.post("/api/v3/drain", {"undo": args.undo})
     status = {"serving": "in use", "drained": "drained"}.get(answer["phase"], "draining")
     return print_result(args, answer, [f"the gateway at {api.responder.address} is {status}"])

@@ -11,16 +11,16 @@ from smartgw.cli.client import (
     ApiClient,
     ApiEndpoint,
     action,
-    send_api_request,
-    query_gateways,
-    response_body,
     endpoints,
+    query_gateways,
     report_failed_gateways,
+    response_body,
     segment,
+    send_api_request,
     suggestion,
 )
 from smartgw.cli.errors import CommandError
-from smartgw.cli.output import with_label, duration, print_result
+from smartgw.cli.output import duration, print_result, with_label
 from smartgw.cli.parser import Command, argument
 from smartgw.cli.tables import hosts_table
 from smartgw.cli.traffic import failed_requests, failed_requests_table

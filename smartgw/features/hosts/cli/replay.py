@@ -34,7 +34,7 @@ MAX_LISTED_HOSTS = 20
 
 
 def run(args: argparse.Namespace) -> int:
-    from smartgw_hosts.registry.event_log import Player, InvalidRecording
+    from smartgw_hosts.registry.event_log import InvalidRecording, Player
     from smartgw_hosts.registry.records import Ignored, Update
 
     player = Player()
@@ -147,7 +147,11 @@ def _print_change(
         "reason": None if after is None else after.reason,
         "step": step,
     }
-    print_result(args, result, [f"{entry.line:>8}  {rfc3339(entry.wall)}  {step}  [{_describe_input(entry)}]"])
+    print_result(
+        args,
+        result,
+        [f"{entry.line:>8}  {rfc3339(entry.wall)}  {step}  [{_describe_input(entry)}]"],
+    )
 
 
 def _changed(before: "HostRecord | None", after: "HostRecord | None") -> bool:
@@ -228,7 +232,11 @@ COMMAND = Command(
             help="recording written by a gateway (discovery.record_file)",
         ),
         argument(
-            "--at", metavar="TIME", type=_parse_time, help="show the state at this time", one_of="moment"
+            "--at",
+            metavar="TIME",
+            type=_parse_time,
+            help="show the state at this time",
+            one_of="moment",
         ),
         argument(
             "--until",

@@ -159,9 +159,15 @@ def _repeatable(flag: str, name: str, metavar: str, text: str, **options: Any) -
 
 def _permission_options(**app_options: Any) -> tuple[Any, ...]:
     return (
-        _repeatable("--app", "apps", "APP", "ID or pattern of an app that the key can call", **app_options),
-        _repeatable("--scope", "scopes", "SCOPE", "allowed methods and path, such as 'GET,POST /v1/*'"),
-        _repeatable("--model", "models", "MODEL", "name or pattern of a model that the key can use"),
+        _repeatable(
+            "--app", "apps", "APP", "ID or pattern of an app that the key can call", **app_options
+        ),
+        _repeatable(
+            "--scope", "scopes", "SCOPE", "allowed methods and path, such as 'GET,POST /v1/*'"
+        ),
+        _repeatable(
+            "--model", "models", "MODEL", "name or pattern of a model that the key can use"
+        ),
         _repeatable("--group", "groups", "GROUP", "group name, for the require_caller plugin"),
         argument(
             "--units",
@@ -170,7 +176,10 @@ def _permission_options(**app_options: Any) -> tuple[Any, ...]:
             help="budget in units per minute",
         ),
         argument(
-            "--day", metavar="N", type=int_in_range(1, 1_000_000_000), help="budget in units per day"
+            "--day",
+            metavar="N",
+            type=int_in_range(1, 1_000_000_000),
+            help="budget in units per day",
         ),
         argument("--expires", metavar="TIME", help="expiration time, such as 2027-01-31T12:00:00Z"),
         argument(
@@ -191,10 +200,15 @@ COMMAND = Command(
         "list": action("list API keys", run=_list),
         "show": action("show an API key's settings", _KEY, run=_show),
         "create": action(
-            "create an API key and print its secret", *_permission_options(required=True), run=_create
+            "create an API key and print its secret",
+            *_permission_options(required=True),
+            run=_create,
         ),
         "set": action(
-            "update a key's access and budgets, keeping its secret", _KEY, *_permission_options(), run=_set
+            "update a key's access and budgets, keeping its secret",
+            _KEY,
+            *_permission_options(),
+            run=_set,
         ),
         "rotate": action(
             "replace a key's secret",

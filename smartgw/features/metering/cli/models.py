@@ -86,7 +86,9 @@ def run(args: argparse.Namespace) -> int:
         if args.price is not None:
             llm = changes.get("llm", app.get("llm")) or {}
             prices = llm.get("prices", {}) | {args.model: dict(args.price)}
-            changes["llm"] = llm | {"prices": {name: entry for name, entry in prices.items() if entry}}
+            changes["llm"] = llm | {
+                "prices": {name: entry for name, entry in prices.items() if entry}
+            }
         return changes
 
     app = response_body(update_app(api, args.app, build_changes), (200, 201))

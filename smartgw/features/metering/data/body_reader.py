@@ -160,28 +160,28 @@ class BodyReader:
     """
 
     __slots__ = (
-        "_offset",
-        "_prefix",
-        "_is_base64",
+        "_base_offset",
         "_expects",
+        "_field",
+        "_in_string",
+        "_is_base64",
+        "_is_data_url",
         "_is_name",
         "_layout",
         "_length",
-        "_field",
         "_names",
+        "_offset",
         "_open",
-        "_base_offset",
-        "_in_string",
+        "_prefix",
         "_rest",
         "_start",
-        "_is_data_url",
         "_values",
         "end",
         "entries",
         "files",
         "has_item_reference",
-        "spans",
         "numbers",
+        "spans",
         "text",
     )
 
@@ -458,9 +458,7 @@ class BodyReader:
                 detail = f'the field "{known.decode()}" must be spelled exactly like this'
                 raise BadCall(detail, _pointer(known, len(self._open)))
         if child is TOP_LEVEL_ONLY:
-            detail = (
-                f"`{name.decode()}` must be a top-level field, not in `{self._field.decode()}`"
-            )
+            detail = f"`{name.decode()}` must be a top-level field, not in `{self._field.decode()}`"
             raise BadCall(detail, _pointer(self._field, 1))
         inner.name = name
         inner.child = child or PLAIN

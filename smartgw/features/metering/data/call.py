@@ -49,12 +49,15 @@ class MeteredCall(Call):
     """
 
     __slots__ = (
-        "charge_started",
         "body",
         "budget",
+        "buffered_bytes",
         "cache_salt",
         "cap_key",
+        "charge_started",
         "charged",
+        "charged_at",
+        "complete",
         "corrections",
         "fallback",
         "format",
@@ -65,13 +68,10 @@ class MeteredCall(Call):
         "refits",
         "refusal",
         "renamed",
-        "buffered_bytes",
         "settled",
         "stored",
-        "charged_at",
         "terms",
         "usage",
-        "complete",
     )
 
     def __init__(

@@ -144,7 +144,9 @@ def _estimate(call: MeteredCall) -> TokenCounts:
     if known is None:
         known = TokenCounts(input=0 if call.plan is None else call.plan.prompt, cached=0, output=0)
     output_tokens = 0 if usage is None or usage.output is None else usage.output.tokens
-    return TokenCounts(input=known.input, cached=known.cached, output=max(known.output, output_tokens))
+    return TokenCounts(
+        input=known.input, cached=known.cached, output=max(known.output, output_tokens)
+    )
 
 
 def _error(exchange: Exchange, call: MeteredCall) -> str:

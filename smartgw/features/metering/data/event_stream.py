@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from smartgw.features.metering.data.member_reader import JsonFieldReader, Path
+from smartgw.features.metering.data.field_reader import JsonFieldReader, Path
 
 MAX_BUFFERED_EVENT_BYTES: Final = 32_768
 """Maximum bytes of an event that are buffered until the event ends."""
@@ -30,23 +30,28 @@ class EventStream:
     """
 
     __slots__ = (
+        "_after_cr",
         "_data_prefix",
+        "_end_markers",
+        "_fields",
         "_held",
         "_held_size",
         "_hidden",
         "_hides",
         "_in_data",
         "_line",
-        "_pending_bom",
-        "_fields",
         "_on_event",
-        "_after_cr",
+        "_pending_bom",
         "_wanted",
-        "_end_markers",
     )
 
     def __init__(
-        self, wanted: frozenset[Path], end_markers: tuple[bytes, ...], on_event: EventCallback, *, hides: bool
+        self,
+        wanted: frozenset[Path],
+        end_markers: tuple[bytes, ...],
+        on_event: EventCallback,
+        *,
+        hides: bool,
     ) -> None:
         """Create a parser.
 
@@ -73,7 +78,11 @@ class EventStream:
         if self._pending_bom:
             return self._feed_first(payload)
         at_boundary = self._fields is None and not (self._line or self._held_size or self._after_cr)
-        if at_boundary and payload.endswith(_EVENT_TERMINATORS) and not self._needs_parsing(payload):
+        if (
+            at_boundary
+            and payload.endswith(_EVENT_TERMINATORS)
+            and not self._needs_parsing(payload)
+        ):
             return payload
         output: list[bytes] = []
         begin = offset = 0
@@ -128,7 +137,10 @@ class EventStream:
     def _skip_plain_events(self, payload: bytes, offset: int) -> int:
         """Skip complete events that need no parsing, and return the offset after them."""
         while (match := _EVENT_END.search(payload, offset)) is not None:
-            if self._needs_parsing(payload[offset : match.end()]) or payload[match.end() - 1] == _CR:
+            if (
+                self._needs_parsing(payload[offset : match.end()])
+                or payload[match.end() - 1] == _CR
+            ):
                 break
             offset = match.end()
         return offset

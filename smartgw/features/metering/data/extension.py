@@ -4,10 +4,10 @@ from dataclasses import asdict
 from functools import partial
 from typing import Final
 
+from smartgw.base.encryption import key_files
 from smartgw.base.errors import Reason, pluralize
 from smartgw.base.identity import load_gateway_identity
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import key_files
 from smartgw.features.metering.data.call import MeteredCall
 from smartgw.features.metering.data.filter import CallMeter
 from smartgw.features.metering.data.model_router import ModelRouter

@@ -108,9 +108,9 @@ class Fallback:
     """
 
     __slots__ = (
+        "abandoned",
         "count",
         "failure",
-        "abandoned",
         "peer_declined",
         "reading",
         "reset",

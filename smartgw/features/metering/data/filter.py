@@ -70,7 +70,13 @@ from smartgw.proxy.limits.shared_counters import CHECK_FAILED
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.upstreams import target_of
-from smartgw.routing.access_policy import MAX_TEXT, OPEN_ACCESS, AppProtocol, LlmPolicy, TokenWeights
+from smartgw.routing.access_policy import (
+    MAX_TEXT,
+    OPEN_ACCESS,
+    AppProtocol,
+    LlmPolicy,
+    TokenWeights,
+)
 from smartgw.routing.clusters.retries import Failure
 from smartgw.routing.consumer import may_use_model
 from smartgw.routing.model_catalog import Catalog
@@ -188,7 +194,9 @@ class CallMeter(CallHandler):
             return _forbidden_model(exchange, model)
         return MeteredCall(terms, operation, consumer)
 
-    def _start_buffering(self, exchange: Exchange, call: MeteredCall) -> Reason | FilterAction | None:
+    def _start_buffering(
+        self, exchange: Exchange, call: MeteredCall
+    ) -> Reason | FilterAction | None:
         """Start buffering the body of a call."""
         media_type = content_type(exchange.request)
         is_json = call.format is not None or not is_form(media_type)
@@ -249,7 +257,9 @@ class CallMeter(CallHandler):
         return self._reserve_memory(exchange, call, body)
 
     def _schedule_parse(self, exchange: Exchange, call: MeteredCall) -> None:
-        asyncio.get_running_loop().call_soon(self._proxy.run, exchange, self._continue_parsing, call)
+        asyncio.get_running_loop().call_soon(
+            self._proxy.run, exchange, self._continue_parsing, call
+        )
 
     def _continue_parsing(self, exchange: Exchange, call: MeteredCall) -> None:
         """Parse the next step of a large body."""
@@ -273,11 +283,15 @@ class CallMeter(CallHandler):
             return _invalid_body(exchange, error)
         return self._reserve_memory(exchange, call, body)
 
-    def _reserve_memory(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
+    def _reserve_memory(
+        self, exchange: Exchange, call: MeteredCall, body: HeldBody
+    ) -> Reason | None:
         extra_bytes = body.memory - call.buffered_bytes
         if extra_bytes <= 0:
             return None
-        if not self._body_memory.reserve(connection_key(exchange.client), extra_bytes, exchange.tenant):
+        if not self._body_memory.reserve(
+            connection_key(exchange.client), extra_bytes, exchange.tenant
+        ):
             exchange.exceeded_limit = CapacityLimit.HELD_BYTES
             return Reason.OVERLOADED
         call.buffered_bytes += extra_bytes
@@ -590,7 +604,9 @@ class CallMeter(CallHandler):
                 head.lines.append(b"X-Smartgw-Output-Cap: %d" % (call_plan.cap or 0))
             if hides and streamed and not done and head.length >= 0:
                 head.length = CHUNKED
-                head.lines = [line for line in head.lines if _header_name(line) != b"content-length"]
+                head.lines = [
+                    line for line in head.lines if _header_name(line) != b"content-length"
+                ]
         if exchange.forward is None and call.stored is not None:
             self._responses.sign(exchange, call.stored, head, done=done)
         if call.model_list is not None:
@@ -598,7 +614,9 @@ class CallMeter(CallHandler):
                 call.model_list = None
             elif not done and head.length >= 0:
                 head.length = CHUNKED
-                head.lines = [line for line in head.lines if _header_name(line) != b"content-length"]
+                head.lines = [
+                    line for line in head.lines if _header_name(line) != b"content-length"
+                ]
         size = len(payload)
         payload = call.feed_response(payload)
         if done:
@@ -648,7 +666,9 @@ class CallMeter(CallHandler):
         """Release the buffered body of a call."""
         body, call.body = call.body, None
         if body is not None:
-            self._body_memory.release(connection_key(exchange.client), call.buffered_bytes, exchange.tenant)
+            self._body_memory.release(
+                connection_key(exchange.client), call.buffered_bytes, exchange.tenant
+            )
 
 
 def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -> bool:
@@ -801,7 +821,9 @@ def _query_has_model(target: bytes) -> bool:
     fields = query.replace(b";", b"&").split(b"&", _MAX_QUERY_PARAMETERS)
     if len(fields) > _MAX_QUERY_PARAMETERS:
         return True
-    return any(unquote_to_bytes(parameter.partition(b"=")[0]).lower() == b"model" for parameter in fields)
+    return any(
+        unquote_to_bytes(parameter.partition(b"=")[0]).lower() == b"model" for parameter in fields
+    )
 
 
 def _needs_model_check(exchange: Exchange) -> bool:

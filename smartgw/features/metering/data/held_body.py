@@ -32,7 +32,7 @@ class HeldBody:
         content_type: the header as the client sent it, before any plugin changed it.
     """
 
-    __slots__ = ("_offset", "_is_json", "_reader", "_unread", "content_type", "parts", "size")
+    __slots__ = ("_is_json", "_offset", "_reader", "_unread", "content_type", "parts", "size")
 
     def __init__(
         self, *, is_json: bool = True, layout: Layout = PLAIN, content_type: bytes = b""
@@ -121,7 +121,9 @@ class HeldBody:
         if span[1] - span[0] > _MAX_VALUE:
             raise BadCall(f"{name} is longer than {_MAX_VALUE} bytes", f"/{name}")
         try:
-            value: object = json.loads(b"".join(self._slice(*span)), parse_float=_parse_finite_float)
+            value: object = json.loads(
+                b"".join(self._slice(*span)), parse_float=_parse_finite_float
+            )
         except (ValueError, RecursionError):
             raise BadCall(
                 f"{name} contains a number that is out of range, or is nested too deeply",
@@ -145,7 +147,10 @@ class HeldBody:
         if new:
             last = self._reader.end
             added = ", ".join(f"{json.dumps(name)}: {_to_json(fields[name])}" for name in new)
-            parts += [*self._slice(position, last), (", " if known else "").encode() + added.encode()]
+            parts += [
+                *self._slice(position, last),
+                (", " if known else "").encode() + added.encode(),
+            ]
             position = last
         return [*parts, *self._slice(position, self.size)]
 

@@ -21,7 +21,7 @@ from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.router import MAX_HOSTS_TRIED
 from smartgw.routing.clusters.failover import Outcome, RetryPlan
 from smartgw.routing.clusters.forward_status import parse
-from smartgw.routing.clusters.retries import PEER_REASONS, OUTCOMES, Failure
+from smartgw.routing.clusters.retries import OUTCOMES, PEER_REASONS, Failure
 from smartgw.routing.rules.document import HOSTS
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
@@ -71,7 +71,9 @@ class ModelRouter(ModelRouting):
         read = exchange.request.method in SAFE_METHODS
         plan = RetryPlan(router.failover, exchange.view, vhost.app_id, read=read)
         exchange.track_attempts().plan = plan
-        router.forward(exchange, plan.only_at(stored.peer, exchange.response_deadline, self._loop.time()))
+        router.forward(
+            exchange, plan.only_at(stored.peer, exchange.response_deadline, self._loop.time())
+        )
 
     def candidates(self, exchange: Exchange) -> list[HostEntry] | None:
         deployed = exchange.deployed

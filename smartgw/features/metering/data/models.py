@@ -19,10 +19,10 @@ from smartgw.routing.access_policy import LLM_IDLE_TIMEOUT, LlmPolicy
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import (
+    AppAvailability,
     Candidate,
     Catalog,
     Deployment,
-    AppAvailability,
     candidates,
     model_list_entry,
 )
@@ -50,7 +50,9 @@ class Catalogs:
         self._router = router
         self.cooldowns = Cooldowns()
         # Without the cluster's key, salts differ between processes, but still keep tenants apart.
-        self._identity = load_gateway_identity(settings) or Identity.from_seed(os.urandom(SEED_BYTES))
+        self._identity = load_gateway_identity(settings) or Identity.from_seed(
+            os.urandom(SEED_BYTES)
+        )
         self.configure(settings)
 
     def configure(self, settings: Settings) -> None:
@@ -101,7 +103,11 @@ class Catalogs:
         peers = bool(view.peers) and view.failover
         order = candidates(deployments, standings, random.random, peers=peers)
         if not order:
-            return Reason.SATURATED if AppAvailability.FULL in standings.values() else Reason.NO_UPSTREAM
+            return (
+                Reason.SATURATED
+                if AppAvailability.FULL in standings.values()
+                else Reason.NO_UPSTREAM
+            )
         assert exchange.vhost is not None
         first, *others = self._postpone_cooling(
             exchange.vhost.app_id, model, exchange.caller, order

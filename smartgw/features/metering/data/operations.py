@@ -8,7 +8,7 @@ from urllib.parse import unquote_to_bytes
 from smartgw.features.metering.data import layouts
 from smartgw.features.metering.data.layouts import Layout
 from smartgw.proxy.auth.api_keys import is_ambiguous_path
-from smartgw.routing.access_policy import AppProtocol, AccessPolicy
+from smartgw.routing.access_policy import AccessPolicy, AppProtocol
 from smartgw.routing.rules.routed import Routed
 
 
@@ -109,7 +109,10 @@ FORMATS: Final = {
 """Formats by request path. All use POST."""
 
 TOKEN_COUNTS: Final = (b"/v1/messages/count_tokens", b"/v1/tokenize", b"/v1/detokenize")
-_SINGLE_UNIT_OPERATIONS: Final = {(b"GET", b"/v1/models"), *((b"POST", path) for path in TOKEN_COUNTS)}
+_SINGLE_UNIT_OPERATIONS: Final = {
+    (b"GET", b"/v1/models"),
+    *((b"POST", path) for path in TOKEN_COUNTS),
+}
 """Methods and paths that cost one unit."""
 LLM_PATHS: Final = (
     "GET /v1/models, /v1/models/{model}, /v1/responses/{id} and /v1/responses/{id}/input_items; "
@@ -147,7 +150,9 @@ def find_operation(terms: AccessPolicy, method: bytes, target: bytes) -> CallFor
     if (method, path) in _SINGLE_UNIT_OPERATIONS or _has_id(method, path):
         return 1
     name = b"%b %b" % (method, path)
-    return next((units for priced_path, units in terms.llm.paths if priced_path.encode() == name), None)
+    return next(
+        (units for priced_path, units in terms.llm.paths if priced_path.encode() == name), None
+    )
 
 
 def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:

@@ -92,7 +92,9 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
     per_input = 1
     for path, name, value in _output_fields(body):
         may_be_zero = call.allows_zero_cap and path in call.caps
-        number = _require_integer(path, value, range(OUTPUT_TOKEN_RANGE.stop) if may_be_zero else _RANGES[name])
+        number = _require_integer(
+            path, value, range(OUTPUT_TOKEN_RANGE.stop) if may_be_zero else _RANGES[name]
+        )
         if name in ANSWER_COUNTS:
             per_input = max(per_input, number)
         elif path in call.caps:
@@ -105,7 +107,9 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
         cap = max(*caps, other_limit)
     else:
         # Ollama reads a cap of 0 as unlimited, so that cap reserves the app's default output.
-        cap = _DEFAULT_COMPLETION_TOKENS if call.name == "completions" and not caps else terms.output
+        cap = (
+            _DEFAULT_COMPLETION_TOKENS if call.name == "completions" and not caps else terms.output
+        )
         if max_units is not None:
             cap = _affordable_cap(weights, prompt, answers, cap, max_units)
         cap = max(1, cap, other_limit)
@@ -194,7 +198,9 @@ def _request_stream_usage(call: CallFormat, body: HeldBody, changes: dict[str, o
     """Request usage in a stream. Return True if the client had not requested it already."""
     streams, options = body.value("stream"), body.value("stream_options")
     if streams is not MISSING and streams is not None and type(streams) is not bool:
-        raise BadCall(f"`stream` must be true or false, but is {_describe_value(streams)}", "/stream")
+        raise BadCall(
+            f"`stream` must be true or false, but is {_describe_value(streams)}", "/stream"
+        )
     if options is MISSING or options is None:
         options = {}
     if not isinstance(options, dict):

@@ -148,9 +148,15 @@ def _parse_part_headers(head: bytes) -> tuple[bytes, bool] | None:
     found = _DISPOSITION.match(values.get(b"content-disposition", b""))
     if found is None or len(values) < len(fields):
         return None
-    if values.get(b"content-transfer-encoding", b"binary").rstrip().lower() not in _IDENTITY_ENCODINGS:
+    if (
+        values.get(b"content-transfer-encoding", b"binary").rstrip().lower()
+        not in _IDENTITY_ENCODINGS
+    ):
         return None
-    pairs = [(name.lower(), quoted or unquoted) for name, quoted, unquoted in _PARAMETERS.findall(found[1])]
+    pairs = [
+        (name.lower(), quoted or unquoted)
+        for name, quoted, unquoted in _PARAMETERS.findall(found[1])
+    ]
     parameters = dict(pairs)
     names = [name for name in parameters if name.startswith(b"name")]
     if len(parameters) < len(pairs) or names != [b"name"] or b"\\" in parameters[b"name"]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.features.metering.data.event_stream import EventStream
-from smartgw.features.metering.data.member_reader import JsonFieldReader
+from smartgw.features.metering.data.field_reader import JsonFieldReader
 from smartgw.features.metering.data.operations import CallFormat, EventStyle
 from smartgw.features.metering.data.output_counter import Clock, OutputCounter
 from smartgw.features.metering.data.plan import cost
@@ -28,7 +28,9 @@ _END_MARKERS: Final = {
     EventStyle.RESPONSES: (b".completed", b".incomplete", b".failed"),
 }
 """Byte strings that identify the final event of a stream."""
-_FINAL_EVENT_TYPES: Final = frozenset((b"response.completed", b"response.incomplete", b"response.failed"))
+_FINAL_EVENT_TYPES: Final = frozenset(
+    (b"response.completed", b"response.incomplete", b"response.failed")
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +63,9 @@ def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | No
     required = (prompt, usage.get(call.output) if call.output else 0)
     optional = (total, details, *(usage.get(name) for name in call.extra_inputs))
     counts = (*required, *(0 if count is None else count for count in optional))
-    valid_counts = [count for count in counts if type(count) is int and 0 <= count <= OUTPUT_TOKEN_RANGE[-1]]
+    valid_counts = [
+        count for count in counts if type(count) is int and 0 <= count <= OUTPUT_TOKEN_RANGE[-1]
+    ]
     if len(valid_counts) < len(counts):
         return None
     input_tokens, output, total_tokens, cached, *extra_inputs = valid_counts
@@ -106,7 +110,9 @@ class UsageReader:
         self._events: EventStream | None = None
         if streamed:
             style = call.style
-            self._events = EventStream(_FIELDS_BY_STYLE[style], _END_MARKERS[style], self._on_event, hides=hides)
+            self._events = EventStream(
+                _FIELDS_BY_STYLE[style], _END_MARKERS[style], self._on_event, hides=hides
+            )
         else:
             self._fields = JsonFieldReader(frozenset((_USAGE,)))
 

@@ -26,7 +26,7 @@ def install(plane: LocalDataPlane) -> None:
         if not canaries and not tables:
             return
         # Imported late, because most gateways never see a rollout.
-        from smartgw.features.rollouts.data.split import VariantChooser, CanaryTable
+        from smartgw.features.rollouts.data.split import CanaryTable, VariantChooser
 
         tables = {
             canary.rollout_id: await executor.run(
@@ -34,7 +34,9 @@ def install(plane: LocalDataPlane) -> None:
             )
             for canary in canaries
         }
-        chooser = VariantChooser(list(tables.values()), routes.table, filters, plane.log.count_variant)
+        chooser = VariantChooser(
+            list(tables.values()), routes.table, filters, plane.log.count_variant
+        )
         filters.select_variant = chooser.choose if tables else None
         routes.urls.set_variants({rollout_id: table.apps for rollout_id, table in tables.items()})
 

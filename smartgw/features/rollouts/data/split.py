@@ -7,15 +7,15 @@ it, so a rollback only has to drop that snapshot.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from smartgw.base.encryption import Encryptor
 from smartgw.base.errors import Reason
 from smartgw.base.telemetry.traffic_counts import VariantKey
-from smartgw.base.vault import Encryptor
 from smartgw.features.rollouts.data.traffic import MISROUTED, has_new_rules
 from smartgw.proxy import edge, upstreams
 from smartgw.proxy.app_rules import platform_plugins, with_compiled_rules
 from smartgw.proxy.filters import Filters
 from smartgw.routing.access_policy import OPEN_ACCESS
-from smartgw.routing.canary import RolloutVariant, Canary
+from smartgw.routing.canary import Canary, RolloutVariant
 from smartgw.routing.policy import AppPolicy, AppState
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.table import AppUpdate, RoutingTable
@@ -29,14 +29,20 @@ class CanaryTable:
     """
 
     def __init__(
-        self, canary: Canary, table: RoutingTable, before: "CanaryTable | None", vault: Encryptor | None
+        self,
+        canary: Canary,
+        table: RoutingTable,
+        before: "CanaryTable | None",
+        vault: Encryptor | None,
     ) -> None:
         self._vault = vault
         self.canary = canary
         self.platform = () if canary.platform is None else platform_plugins(canary.platform, vault)
         self._rules = {app.app_id: (app.rules, app.secrets) for app in canary.apps}
         self.apps: dict[str, AppUpdate] = {
-            app.app_id: with_compiled_rules(app, vault) if before is None else before.with_parsed_rules(app)
+            app.app_id: with_compiled_rules(app, vault)
+            if before is None
+            else before.with_parsed_rules(app)
             for app in canary.apps
         }
         self._table = table
@@ -56,7 +62,9 @@ class CanaryTable:
             return _access_settings(app.policy) == _access_settings(vhost.policy)
         # A deleted app is open to everyone while hosts announce it.
         remaining = self.snapshot().app(vhost.app_id)
-        return remaining is None or _access_settings(remaining.policy) == _access_settings(vhost.policy)
+        return remaining is None or _access_settings(remaining.policy) == _access_settings(
+            vhost.policy
+        )
 
     def snapshot(self) -> Snapshot:
         """Return the current routing table with the rollout's change applied."""
@@ -79,14 +87,18 @@ class VariantChooser:
         self._table = table
         self._filters = filters
         self._count = count
-        self._by_app = {app_id: entry for entry in canaries for app_id in (*entry.apps, *entry.canary.deleted)}
+        self._by_app = {
+            app_id: entry for entry in canaries for app_id in (*entry.apps, *entry.canary.deleted)
+        }
         self._by_name = {
             name: entry
             for entry in canaries
             for app in entry.apps.values()
             for name in (app.label, *app.hostnames)
         }
-        self._platform_canary = next((entry for entry in canaries if entry.canary.platform is not None), None)
+        self._platform_canary = next(
+            (entry for entry in canaries if entry.canary.platform is not None), None
+        )
 
     def choose(self, exchange: Exchange) -> RolloutVariant | None:
         """Return a request's variant, or None if no rollout affects it."""
@@ -126,7 +138,9 @@ class VariantChooser:
         app_canary = self._by_app.get(app_id)
         if app_canary is None or self._base_snapshot().app(app_id) is not None:
             return None
-        return RolloutVariant(table=app_canary.snapshot, platform=(), cookie=None, keys=(), count=self._count_response)
+        return RolloutVariant(
+            table=app_canary.snapshot, platform=(), cookie=None, keys=(), count=self._count_response
+        )
 
     def _table_for_hostname(self, hostname: bytes) -> CanaryTable | None:
         label, _, base = hostname.partition(b".")
@@ -135,14 +149,23 @@ class VariantChooser:
     def _base_snapshot(self) -> Snapshot:
         return self._table.snapshot
 
-    def _count_response(self, keys: Sequence[VariantKey], status: int, reason: Reason | None) -> None:
+    def _count_response(
+        self, keys: Sequence[VariantKey], status: int, reason: Reason | None
+    ) -> None:
         for key in keys:
             self._count(key, status >= 500 or reason in MISROUTED)
 
 
 def _access_settings(policy: AppPolicy) -> tuple[object, ...]:
     access = policy.access or OPEN_ACCESS
-    return policy.state, access.anyone, access.keys, access.sessions, access.issuers, access.internal
+    return (
+        policy.state,
+        access.anyone,
+        access.keys,
+        access.sessions,
+        access.issuers,
+        access.internal,
+    )
 
 
 def _requested_app(exchange: Exchange, snapshot: Snapshot) -> VirtualHost | None:

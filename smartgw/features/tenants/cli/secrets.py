@@ -9,7 +9,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from smartgw.cli.client import GATEWAY_OPTIONS, GATEWAY_SELECTION_HELP, action, connect, print_list, segment
+from smartgw.cli.client import (
+    GATEWAY_OPTIONS,
+    GATEWAY_SELECTION_HELP,
+    action,
+    connect,
+    print_list,
+    segment,
+)
 from smartgw.cli.errors import CommandError
 from smartgw.cli.output import listing, print_result
 from smartgw.cli.parser import Command, argument
@@ -65,7 +72,12 @@ def _query(tenant: str | None, *, platform: bool) -> str:
 
 def _table(secrets: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     rows = [
-        (secret["name"], secret["tenant"] or "(platform)", secret["encryption_key_id"], secret["updated_at"])
+        (
+            secret["name"],
+            secret["tenant"] or "(platform)",
+            secret["encryption_key_id"],
+            secret["updated_at"],
+        )
         for secret in secrets
     ]
     empty_message = "no secrets; to add one, run: smartgw secrets set NAME"

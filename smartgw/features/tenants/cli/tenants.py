@@ -104,12 +104,17 @@ def _table(tenants: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     ]
     empty_message = "All tenants have the default quotas. See: smartgw tenants show TENANT"
     return listing(
-        ("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS", "NETWORKS", "QUOTAS"), rows, empty_message
+        ("TENANT", "APPS", "ROUTES", "HOSTNAMES", "PLUGINS", "NETWORKS", "QUOTAS"),
+        rows,
+        empty_message,
     )
 
 
 def _quota_table(quotas: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    rows = [(quota["name"], f"{quota['usage']:,}", f"{quota['limit']:,}", _status(quota)) for quota in quotas]
+    rows = [
+        (quota["name"], f"{quota['usage']:,}", f"{quota['limit']:,}", _status(quota))
+        for quota in quotas
+    ]
     return listing(("QUOTA", "USAGE", "LIMIT", "STATUS"), rows, "no quotas")
 
 

@@ -23,9 +23,9 @@ from smartgw.routing.tunnels import (
     PING_SECONDS,
     TUNNEL,
     AdmittedTunnel,
-    HandshakeRequest,
     EndedTunnel,
     HandshakeNonce,
+    HandshakeRequest,
     RefusedTunnel,
     TunnelReplica,
 )
@@ -35,11 +35,11 @@ from smartgw.transport.headers import response_names
 from smartgw_hosts.http.heads import HTTP_2
 from smartgw_hosts.protocol.identity import PublicKey, encode64
 from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.tunnel.opening import (
+from smartgw_hosts.tunnel.handshake import (
     APP_URL_HEADER,
+    HANDSHAKE_STATUS,
     NONCE_BYTES,
     PROTOCOL,
-    HANDSHAKE_STATUS,
     Greeting,
     HandshakeReason,
     HandshakeRefused,
@@ -148,7 +148,9 @@ class Tunnels(Extension):
         """Send the list of replicas and the cluster's keys to all hosts."""
         self._replicas = replicas
         listed = [
-            {"id": replica.place_id, "url": replica.url} if replica.url else {"id": replica.place_id}
+            {"id": replica.place_id, "url": replica.url}
+            if replica.url
+            else {"id": replica.place_id}
             for replica in replicas
             if replica.place_id
         ]
@@ -195,7 +197,9 @@ class Tunnels(Extension):
                     exchange, HandshakeReason.OVERLOADED, "too many handshakes are in progress"
                 )
                 return
-            task = self.pools.loop.create_task(self._complete_handshake(exchange, downstream), name=caller)
+            task = self.pools.loop.create_task(
+                self._complete_handshake(exchange, downstream), name=caller
+            )
             handshakes.add(task)
             task.add_done_callback(handshakes.discard)
 

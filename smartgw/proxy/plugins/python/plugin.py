@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Any, Final
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import is_managed_request_header, is_managed_response_header
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request, change_response
-from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.proxy.plugins.plugin import (
+    Outcome,
+    Plugin,
+    PluginOperation,
+    PluginRefusal,
+    PluginSettings,
+)
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw_hosts.http.syntax import LINE_BYTES, is_token, normalize_header_name
 
@@ -157,7 +163,11 @@ class PythonPlugin(Plugin):
 
     def _failure(self, problem: str) -> PluginRefusal | None:
         """Return the error for the client, or None if `on_failure` is `"pass"`."""
-        return None if self._fail_open else PluginRefusal(Reason.PLUGIN_FAILED, f"{self.file} {problem}")
+        return (
+            None
+            if self._fail_open
+            else PluginRefusal(Reason.PLUGIN_FAILED, f"{self.file} {problem}")
+        )
 
 
 def _answer(result: dict[str, Any]) -> PluginAnswer:

@@ -70,7 +70,9 @@ class PythonProcess(asyncio.SubprocessProtocol):
         self._buffer = b""
         self._sending = False
         self._deadline = self._loop.time() + _START_TIMEOUT
-        self._timer: asyncio.TimerHandle | None = self._loop.call_at(self._deadline, self._check_timeout)
+        self._timer: asyncio.TimerHandle | None = self._loop.call_at(
+            self._deadline, self._check_timeout
+        )
 
     def call(self, call: Call) -> None:
         """Send a call, as soon as the process is ready."""
@@ -227,7 +229,15 @@ class _File:
     or clients can cause them.
     """
 
-    __slots__ = ("circuit", "crashing", "checked_at", "process", "raising", "restarted_at", "version")
+    __slots__ = (
+        "checked_at",
+        "circuit",
+        "crashing",
+        "process",
+        "raising",
+        "restarted_at",
+        "version",
+    )
 
     def __init__(self, version: int) -> None:
         self.version = version
@@ -363,7 +373,11 @@ class PythonFiles:
         else:
             self._record_failure(name, file, file.circuit, "failed to start")
         for index, call in enumerate(calls):
-            result = self.call(call.exchange, call.operation, call.callback) if ready and index else FAILED
+            result = (
+                self.call(call.exchange, call.operation, call.callback)
+                if ready and index
+                else FAILED
+            )
             if result is not None:
                 call.callback(call.exchange, result)
 

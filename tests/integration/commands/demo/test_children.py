@@ -10,7 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.commands.demo.children import Child, ChildFailed, ProcessGuard, stop_children, tail, wait_for
+from smartgw.commands.demo.children import (
+    Child,
+    ChildFailed,
+    ProcessGuard,
+    stop_children,
+    tail,
+    wait_for,
+)
 from tests.support.gateway import wait_until
 from tests.support.servers import PATIENCE, alive
 
@@ -67,7 +74,9 @@ def test_a_second_interrupt_skips_the_grace_period(tmp_path: Path, guard: Proces
     log = tmp_path / "log"
     child = run(IGNORES_SIGTERM, log, guard)
     wait_for(lambda: log.read_text().endswith("\n"), [child], PATIENCE, "its pid")
-    stop_thread = threading.Thread(target=stop_children, args=([child], lambda: True), kwargs={"grace": 600.0})
+    stop_thread = threading.Thread(
+        target=stop_children, args=([child], lambda: True), kwargs={"grace": 600.0}
+    )
     stop_thread.start()
     stop_thread.join(PATIENCE)
     assert not stop_thread.is_alive()

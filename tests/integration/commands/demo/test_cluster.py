@@ -9,7 +9,7 @@ import pytest
 from smartgw.base.reserved_names import Reserved
 from smartgw.commands.config import load_config
 from smartgw.commands.demo.app import Counter
-from smartgw.commands.demo.authority import write_certificates
+from smartgw.commands.demo.ca import write_certificates
 from smartgw.commands.demo.cluster import APPS, CHAT, PortAllocator, plan, write_issuer
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol import enrollment

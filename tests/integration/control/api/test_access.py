@@ -16,7 +16,11 @@ from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
 
 PARAMETERS = {
-    **{parameter.name: parameter.example for feature in feature_classes() for parameter in feature.path_parameters},
+    **{
+        parameter.name: parameter.example
+        for feature in feature_classes()
+        for parameter in feature.path_parameters
+    },
     **{"tenant": "acme", "secret": "stripe", "gateway": "edge-1"},
     **{"app_id": "shop", "host_id": "h1", "cluster": "east", "token_id": "t1"},
     **{"zone": "z", "name": "www.z", "type": "A", "domain": "shop.example.com"},
@@ -65,7 +69,11 @@ def control_operations(listener: ApiListener) -> Iterator[Operation]:
 
 
 async def call(
-    session: ClientSession, listener: ApiListener, operation: Operation, header_values: list[str], **extra_headers: str
+    session: ClientSession,
+    listener: ApiListener,
+    operation: Operation,
+    header_values: list[str],
+    **extra_headers: str,
 ) -> tuple[int, bytes, dict[str, str]]:
     path = operation.path.format(**PARAMETERS) + QUERIES.get(operation.name, "")
     headers = [("Authorization", field) for field in header_values] + list(extra_headers.items())
@@ -89,7 +97,9 @@ async def test_all_non_service_callers_get_the_same_401(listener: ApiListener) -
     async with ClientSession() as session:
         for operation in control_operations(listener):
             for kind, header_values in forged.items():
-                status, body, response_headers = await call(session, listener, operation, header_values)
+                status, body, response_headers = await call(
+                    session, listener, operation, header_values
+                )
                 assert status == 401, (operation.name, kind)
                 responses.add((body, tuple(sorted(response_headers.items()))))
     assert len(responses) == 1
@@ -107,7 +117,9 @@ async def test_the_request_id_of_a_401_is_only_in_the_header(listener: ApiListen
     async with ClientSession() as session:
         operation = next(control_operations(listener))
         header_values = {"X-Request-Id": "mine"}
-        async with session.get(listener.address + operation.path, headers=header_values) as response:
+        async with session.get(
+            listener.address + operation.path, headers=header_values
+        ) as response:
             assert response.headers["X-Request-Id"] == "mine"
             assert b"mine" not in await response.read()
 
@@ -161,11 +173,16 @@ async def test_an_unknown_method_does_not_bypass_authentication(listener: ApiLis
     assert unauthorized[0] == 401
     service = f"Authorization: Bearer {issuing.token()}"
     methods = ("FOO", "get", "GETX", "x!#$%&'*+.^_`|~-")
-    paths = sorted({operation.path.format(**PARAMETERS) for operation in control_operations(listener)})
+    paths = sorted(
+        {operation.path.format(**PARAMETERS) for operation in control_operations(listener)}
+    )
     for number, method in enumerate(methods):
         for path in paths[number :: len(methods)]:
             for header_values in ([], ["Authorization: Bearer x"]):
-                assert (await send_request(path, method, *header_values))[:2] == unauthorized, (method, path)
+                assert (await send_request(path, method, *header_values))[:2] == unauthorized, (
+                    method,
+                    path,
+                )
             status, _, top = await send_request(path, method, service)
             assert (status, b"\r\nAllow: " in top) == (405, True), (method, path)
         assert (await send_request("/healthz", method))[0] == 405
@@ -211,7 +228,9 @@ async def test_services_are_recognized_on_public_routes(tmp_path: Path) -> None:
                 assert await send_request(path, header_values, status) is None
         assert credentials.refused.total() == 0
         service = [f"Bearer {issuing.token()}"]
-        assert [await send_request(path, service, status) for path, status in cases] == ["service"] * 4
+        assert [await send_request(path, service, status) for path, status in cases] == [
+            "service"
+        ] * 4
         # Once the service's limit is reached, it is treated as anonymous and limited by address.
         assert await send_request("/healthz", service, 200) is None
     async with serving(api.internal("localhost")) as address, ClientSession() as session:

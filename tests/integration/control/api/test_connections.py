@@ -91,9 +91,7 @@ async def connect() -> AsyncIterator[Connect]:
     [b"", GET[:-2], GET + GET[:-2], POST, POST + b"half"],
     ids=["silent", "half a head", "half a second head", "no body", "half a body"],
 )
-async def test_a_stalled_request_times_out(
-    connect: Connect, address: str, sent: bytes
-) -> None:
+async def test_a_stalled_request_times_out(connect: Connect, address: str, sent: bytes) -> None:
     """3.11: both the request head and each part of the body have a timeout."""
     client = await connect(address)
     client.writer.write(sent)

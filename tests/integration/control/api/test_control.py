@@ -13,8 +13,8 @@ from aiohttp import ClientSession
 
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
+from smartgw.features.apps.access_policy import write_access_policy
 from smartgw.features.apps.queries import get_rules
-from smartgw.features.apps.terms import write_access_policy
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
 from tests.support.api import issuer as issuing
@@ -68,7 +68,9 @@ class Caller:
         url = f"{self.address}{path}"
         async with self.session.request(method, url, data=data, headers=sent) as response:
             text = await response.read()
-            return ApiResponse(response.status, json.loads(text) if text else None, response.headers)
+            return ApiResponse(
+                response.status, json.loads(text) if text else None, response.headers
+            )
 
     def audit(self) -> list[Any]:
         return [json.loads(line) for line in self.log.read_text().splitlines()]
@@ -176,7 +178,9 @@ async def test_invalid_app_ids_are_rejected(call: Caller, path: str) -> None:
         *(("/discovery/owner?app=%FF", "app"), ("/discovery/owner?app=%zz", "app")),
     ],
 )
-async def test_malformed_percent_encoding_is_rejected(call: Caller, path: str, parameter: str) -> None:
+async def test_malformed_percent_encoding_is_rejected(
+    call: Caller, path: str, parameter: str
+) -> None:
     """10.3: a stray % or invalid UTF-8 gets 400 instead of aliasing another value."""
     host, port = call.address.removeprefix("http://").split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -403,7 +407,9 @@ async def test_a_write_whose_acknowledgment_was_lost(call: Caller) -> None:
 
     call.store.write = write_without_ack  # type: ignore[method-assign]
     response = await call("PUT", "/api/v3/apps/shop", {})
-    expected = "the answer was lost; the change may have been stored anyway: check, or send it again"
+    expected = (
+        "the answer was lost; the change may have been stored anyway: check, or send it again"
+    )
     assert (response.status, response.error["message"]) == (503, expected)
 
 
@@ -562,7 +568,9 @@ async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
     await call("PUT", "/api/v3/apps/checkout", {"tenant": "t1"})
     written = await call("PUT", path, RULES)
     assert written.status == 201
-    assert [(warning["route"], warning["hidden_by"]) for warning in written.body["advice"]] == [("api", "down")]
+    assert [(warning["route"], warning["hidden_by"]) for warning in written.body["advice"]] == [
+        ("api", "down")
+    ]
     read = await call("GET", path)
     assert read.body == RULES
     unchanged = await call("PUT", path, RULES, If_Match=read.headers["ETag"])
@@ -631,9 +639,7 @@ async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
         routes = [{"name": n, "match": [{"path": f"/{n}/{'x' * 150}"}]} for n in names]
         assert (await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})).status < 300
         assert (await call("GET", "/api/v3/apps/shop/rules")).body == {"routes": routes}
-        parts = [
-            key for key in dict(desired.state.records.items()) if key.startswith("ruleparts")
-        ]
+        parts = [key for key in dict(desired.state.records.items()) if key.startswith("ruleparts")]
         assert len(parts) == {3_000: 1, 4_000: 1, 1: 0}[size]
     await call("DELETE", "/api/v3/apps/shop")
     assert get_rules(desired.state, "shop") is None

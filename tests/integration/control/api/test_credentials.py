@@ -212,7 +212,10 @@ async def test_an_unknown_key_triggers_a_rate_limited_fetch() -> None:
         source._clock = lambda: now + MIN_RELOAD_SECONDS
         endpoint.body = issuing.key_set("k2")
         callers = await asyncio.gather(
-            *(verifier.service([f"Bearer {issuing.token(kid='k2')}"], internal=False) for _ in range(9))
+            *(
+                verifier.service([f"Bearer {issuing.token(kid='k2')}"], internal=False)
+                for _ in range(9)
+            )
         )
         assert all(callers)
         assert endpoint.request_count == 2
@@ -231,7 +234,9 @@ async def test_an_unknown_key_triggers_a_rate_limited_fetch() -> None:
         (200, b"<html>", "not a JWK set"),
     ],
 )
-async def test_a_bad_jwks_response_keeps_the_previous_keys(status: int, body: bytes, said: str) -> None:
+async def test_a_bad_jwks_response_keeps_the_previous_keys(
+    status: int, body: bytes, said: str
+) -> None:
     """10.2: redirects are not followed, and the response size is bounded."""
     endpoint = Endpoint()
     async with endpoint.serving() as url:
@@ -257,7 +262,9 @@ async def test_a_bad_jwks_response_keeps_the_previous_keys(status: int, body: by
         ({"jwks_uri": None}, "has no https jwks_uri"),
     ],
 )
-async def test_the_jwks_url_is_discovered_from_the_issuer(changes: dict[str, str], said: str) -> None:
+async def test_the_jwks_url_is_discovered_from_the_issuer(
+    changes: dict[str, str], said: str
+) -> None:
     """14.7: the discovery document must name the same issuer, and keys require HTTPS."""
 
     async def describe(request: web.Request) -> web.Response:

@@ -14,7 +14,9 @@ REQUEST = b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n"
 
 
 @pytest.mark.parametrize("asks", [True, False])
-async def test_a_keep_alive_connection_closes_gracefully(monkeypatch: pytest.MonkeyPatch, asks: bool) -> None:
+async def test_a_keep_alive_connection_closes_gracefully(
+    monkeypatch: pytest.MonkeyPatch, asks: bool
+) -> None:
     """11.1: one final request is served, and a connection that stays idle is closed."""
     monkeypatch.setattr(server, "_DRAIN_SECONDS", PATIENCE if asks else 0)
     with socket.create_server(("127.0.0.1", 0)) as sock:

@@ -195,7 +195,9 @@ async def test_errors_have_one_shape(
     api: Api, method: str, path: str, status: int, reason: str
 ) -> None:
     """10.3: all errors share one format and repeat the request ID from the header."""
-    actual_status, headers, body = await api.call(path, method=method, headers={"X-Request-Id": "r:1"})
+    actual_status, headers, body = await api.call(
+        path, method=method, headers={"X-Request-Id": "r:1"}
+    )
     assert actual_status == status
     assert headers["X-Request-Id"] == "r:1"
     assert set(body) == {"error"}
@@ -295,9 +297,7 @@ async def test_browser_requests_are_rejected(api: Api, origin: str, path: str) -
         *(("localhost.evil.example:9080", 403), ("[::1].evil.example", 403), ("", 403)),
     ],
 )
-async def test_dns_rebinding_is_blocked(
-    api: Api, hostname: str, status: int
-) -> None:
+async def test_dns_rebinding_is_blocked(api: Api, hostname: str, status: int) -> None:
     """11.3: a site that points its hostname at the gateway's address can read nothing."""
     actual_status, _, answer = await api.call("/api/v3/status", headers={"Host": hostname})
     assert actual_status == status
@@ -326,7 +326,9 @@ async def test_a_binary_request_id_is_replaced(api: Api) -> None:
     ],
     ids=["target", "field", "nonsense", "tls", "length"],
 )
-async def test_a_malformed_request_gets_a_standard_error(api: Api, head: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_malformed_request_gets_a_standard_error(
+    api: Api, head: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     """10.3: an unparsable request gets the usual error format and does not flood the log."""
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     writer.write(head)

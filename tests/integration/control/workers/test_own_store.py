@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from smartgw.control.workers.embedded_valkey import EmbeddedValkey, find_valkey
-from smartgw.proxy.limits.redis_discovery import RedisTarget, RedisAddress
+from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from tests.support.gateway import wait_until
 from tests.support.servers import alive
 from tests.support.shared_counters import asking

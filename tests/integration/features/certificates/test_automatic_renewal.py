@@ -21,19 +21,14 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
+from smartgw.base.encryption import Encryptor, load_encryptor, sealed_by
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import ProblemType, Severity
-from smartgw.base.vault import Encryptor, load_encryptor, sealed_by
 from smartgw.features.apps.queries import ROUTING
 from smartgw.features.apps.records import register
 from smartgw.features.certificates import service
-from smartgw.features.certificates.acme import (
-    authorities,
-    inventory,
-    orders,
-    propagation,
-    scheduler,
-)
+from smartgw.features.certificates.acme import accounts as authorities
+from smartgw.features.certificates.acme import inventory, orders, propagation, scheduler
 from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
@@ -43,16 +38,16 @@ from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.dns.service import Nameserver
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.bus import create_nats_client
-from smartgw.state.desired import StateDiff
+from smartgw.state.config_state import StateDiff
 from smartgw.state.interface import Conflict
+from smartgw.state.nats_connection import create_nats_client
 from smartgw.state.problems import BUCKET_LOST
 from smartgw_certs import account, admission, schedule
 from smartgw_certs.checks import CertificateRefused, load_certificate
-from smartgw_certs.choice import Certificate
 from smartgw_certs.local import LEAF_LIFETIME, new_local_ca
 from smartgw_certs.pending import PendingOrder
-from smartgw_certs.schedule import DAY, RetryDecision, NextAction
+from smartgw_certs.schedule import DAY, NextAction, RetryDecision
+from smartgw_certs.selection import Certificate
 from smartgw_dns.zones.catalog import Catalog
 from tests.support.api.stores import MemoryStore
 from tests.support.certs.acme2certifier import Acme2Certifier
@@ -498,7 +493,9 @@ async def test_certificates_survive_an_emptied_bucket(
     await asyncio.to_thread(jetstream_request, nats, f"$JS.API.STREAM.{loss}.KV_{name}")
     if loss == "DELETE":
         await until(lambda: BUCKET_LOST in [one.type for one in gateway.service.faults()])
-        await asyncio.to_thread(jetstream_request, nats, *jetstream.create_bucket_request(name, 1, BucketKind.CERTS))
+        await asyncio.to_thread(
+            jetstream_request, nats, *jetstream.create_bucket_request(name, 1, BucketKind.CERTS)
+        )
         # A gateway without a copy begins an order in the new bucket.
         order = CertificateRecord(before.names).encode()
         await asyncio.to_thread(jetstream_request, nats, jetstream.subject(name, key), order)
@@ -506,7 +503,9 @@ async def test_certificates_survive_an_emptied_bucket(
         gateway.bucket._follower.disconnected()  # it reads the whole bucket after an outage
 
     def stored(key: str) -> bytes:
-        message = jetstream_request(nats, *jetstream.past_write_request(name, 1, key)).get("message", {})
+        message = jetstream_request(nats, *jetstream.past_write_request(name, 1, key)).get(
+            "message", {}
+        )
         return base64.b64decode(message.get("data", ""))
 
     await asyncio.to_thread(wait_until, lambda: before.key.encode() in stored(key))

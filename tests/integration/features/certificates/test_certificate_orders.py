@@ -19,9 +19,9 @@ from smartgw.features.certificates.acme.order_lease import PreflightFailed
 from smartgw.features.certificates.acme.orders import RecentOrders
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.dns.service import Nameserver
-from smartgw_certs.admission import Obstacle, RateLimitUsage, OrderCandidate, ChallengeType, admit
+from smartgw_certs.admission import ChallengeType, Obstacle, OrderCandidate, RateLimitUsage, admit
 from smartgw_certs.caa import CaaIssuer, CaaVerdict
-from smartgw_certs.schedule import DAY, HOUR, RetryDecision, NextAction
+from smartgw_certs.schedule import DAY, HOUR, NextAction, RetryDecision
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.update import UpdatedZone
 from smartgw_dns.zones.catalog import Catalog
@@ -186,7 +186,9 @@ async def test_server_names_with_one_address_cost_one_question() -> None:
         return missing(query)
 
     resolver, server = Resolver(_leading_here), Resolver(count)
-    authority = NameServerClient(Catalog, [resolver.address], lambda _: None, port=server.address[1])
+    authority = NameServerClient(
+        Catalog, [resolver.address], lambda _: None, port=server.address[1]
+    )
     names = [f"ns{number}.example.com" for number in range(13)]
     answers = await authority.query_servers(names, "example.com", "TXT")
     resolver.close()

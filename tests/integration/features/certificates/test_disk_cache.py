@@ -16,8 +16,8 @@ from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.bucket_file import RecordCache, RecordReader
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state import watcher
-from smartgw.state.desired import FullSync, KeyValueEntry
-from smartgw_hosts.bus.client import NatsClient
+from smartgw.state.config_state import FullSync, KeyValueEntry
+from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.servers import Nats
 from tests.support.state_stores import until
@@ -27,7 +27,7 @@ WRITER = """
 import itertools, sys
 from pathlib import Path
 from smartgw.features.certificates.bucket_file import KeptRecords
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 records = KeptRecords(Path(sys.argv[1]))
 for number in itertools.count(1):
     records.put(KeyValueEntry(f"key-{number % 50}", bytes(3_000), number, 0.0))

@@ -16,9 +16,9 @@ from smartgw.features.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import ClusterView, Mode
 from tests.support.directory_server import (
     ScriptedValidator,
-    http_response,
     cluster_key,
     entry,
+    http_response,
     list_text,
     validator,
 )

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from smartgw.features.clusters import directory
-from smartgw.features.clusters.directory import Failure, ReadSuccess, ListFile, Source, Validator
+from smartgw.features.clusters.directory import Failure, ListFile, ReadSuccess, Source, Validator
 from smartgw.routing.clusters.view import SourceFailureReason
 from smartgw_hosts.ownership.clusters import MAX_BYTES, ClusterListReason
-from tests.support.directory_server import http_response, chunked, list_text, validator
+from tests.support.directory_server import chunked, http_response, list_text, validator
 
 
 async def voters(source: Source) -> tuple[str, ...]:
@@ -120,7 +120,10 @@ async def test_a_validator_gives_its_list_and_how_old_it_is() -> None:
         (b"", SourceFailureReason.UNREACHABLE),
         (http_response(list_text("a"))[:-1], SourceFailureReason.UNREACHABLE),
         (http_response(b"x", 200, "Content-Encoding: gzip"), ClusterListReason.NOT_JSON),
-        (http_response(list_text("a"), 200, "X-Long: " + "x" * 100_000), SourceFailureReason.UNREACHABLE),
+        (
+            http_response(list_text("a"), 200, "X-Long: " + "x" * 100_000),
+            SourceFailureReason.UNREACHABLE,
+        ),
     ],
     ids=range(15),
 )

@@ -20,8 +20,8 @@ from smartgw.control.api.authentication import (
     MAX_CODES,
     TOKEN_SECONDS,
     Credentials,
-    Operator,
     DashboardSignIn,
+    Operator,
 )
 from smartgw.control.api.operations import Call
 from smartgw.control.health.events import EventKind

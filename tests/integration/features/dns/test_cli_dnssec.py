@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.vault import load_encryptor
+from smartgw.base.encryption import load_encryptor
 from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.control.sync.acks import check_readable
 from smartgw.features.dns.records import head_key
-from smartgw.state.desired import Draft, KeyValueEntry
+from smartgw.state.config_state import Draft, KeyValueEntry
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
 from smartgw_dns.dns_answer import DnsAnswer

@@ -20,7 +20,7 @@ from smartgw.features.metering.usage import (
     UsageSums,
     read_document,
 )
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.servers import Nats
 from tests.support.state_stores import until
 

@@ -12,7 +12,14 @@ import pytest
 from smartgw.base.client_ip import identity_key
 from smartgw.base.telemetry.counters import Counters
 from smartgw.proxy.limits import budgets
-from smartgw.proxy.limits.budgets import Budget, Charged, BudgetBalance, MemoryBudgets, Refused, Unavailable
+from smartgw.proxy.limits.budgets import (
+    Budget,
+    BudgetBalance,
+    Charged,
+    MemoryBudgets,
+    Refused,
+    Unavailable,
+)
 from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table

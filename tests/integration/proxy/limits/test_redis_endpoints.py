@@ -17,7 +17,7 @@ from cryptography.x509.oid import NameOID
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits import redis_discovery
 from smartgw.proxy.limits.redis_connection import StoreError
-from smartgw.proxy.limits.redis_discovery import RedisTarget, RedisAddress
+from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from tests.support.paths import REPO
 from tests.support.servers import Valkey, free_port
 from tests.support.shared_counters import asking
@@ -73,7 +73,9 @@ async def test_sentinels_name_the_primary_and_its_successor() -> None:
                 asker.ask("app x 1")
                 assert (await asker.answers(1))[0][0] == 0
                 assert "app x 1" in primary.request("KEYS", "*")
-                await until(lambda: str(replica.port) in sentinel.request("SENTINEL REPLICAS counters"))
+                await until(
+                    lambda: str(replica.port) in sentinel.request("SENTINEL REPLICAS counters")
+                )
                 primary.kill()
                 await until(lambda: not asker.up)
                 await until(lambda: asker.up)
@@ -85,7 +87,9 @@ async def test_sentinels_name_the_primary_and_its_successor() -> None:
 async def test_a_name_that_no_sentinel_knows() -> None:
     """6.6: the error says that no Sentinel knows the primary."""
     with Valkey() as primary, Sentinel(primary) as sentinel:
-        places = RedisTarget("sentinel", (RedisAddress("127.0.0.1", sentinel.port),), primary="other")
+        places = RedisTarget(
+            "sentinel", (RedisAddress("127.0.0.1", sentinel.port),), primary="other"
+        )
         with pytest.raises(StoreError) as raised:
             await redis_discovery.connect(places, "c1")
         assert raised.value.fault is StoreFault.REFUSED

@@ -11,7 +11,7 @@ import pytest
 from smartgw.base.telemetry.counters import StoreFault
 from smartgw.proxy.limits import shared_counters
 from smartgw.proxy.limits.redis_connection import RedisBreaker
-from smartgw.proxy.limits.redis_discovery import RedisTarget, RedisAddress
+from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import CHECK_FAILED
 from tests.support.relays import Relay
 from tests.support.servers import Valkey, free_port

@@ -69,7 +69,9 @@ def test_one_batch_is_many_checks(script: Script) -> None:
     """R13: a batch is evaluated in order, so 100 of 200 checks pass when 100 units are left."""
     checks: list[Check] = [("batch", 600, MINUTE.length, 500, 0)]
     script.execute(script.command(checks, START))
-    batch = build_command([([("batch", 600, MINUTE.length, 1, 0)], unused_callback, None, 0.0, "")] * 200)
+    batch = build_command(
+        [([("batch", 600, MINUTE.length, 1, 0)], unused_callback, None, 0.0, "")] * 200
+    )
     command = pack(["EVALSHA", script.digest, *batch[2:], START + 1])
     ((_, *answer),) = script.execute(command)
     assert answer[::3].count(0) == 100
@@ -141,7 +143,9 @@ def test_callers_of_one_request_are_gone_within_two_windows(script: Script) -> N
         names = (
             f"sg1:{{eu-1}}:app shop 10.1.{n >> 8}.{n & 255}" for n in range(first, first + 200)
         )
-        batch = build_command([([(name, 600, span, 1, 0)], unused_callback, None, 0.0, "") for name in names])
+        batch = build_command(
+            [([(name, 600, span, 1, 0)], unused_callback, None, 0.0, "") for name in names]
+        )
         script.execute(pack(["EVALSHA", script.digest, *batch[2:], START]))
     assert memory() - before < count * 250
     wait_until(lambda: script.execute(pack(["DBSIZE"])) == [0])

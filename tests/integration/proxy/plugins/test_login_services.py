@@ -24,7 +24,9 @@ class Asking:
 async def test_a_service_that_is_down_keeps_no_request() -> None:
     """3.12: a request keeps its connection alive, which may hold 19 MiB of unread responses."""
     dialer: Any = SimpleNamespace(
-        allowed=lambda _, found, __: found, is_own_listener=lambda *_: False, tls_for_urls=lambda _: True
+        allowed=lambda _, found, __: found,
+        is_own_listener=lambda *_: False,
+        tls_for_urls=lambda _: True,
     )
     exchange: Any = Asking()
     services, kept = LoginServices(dialer), weakref.ref(exchange)
@@ -66,7 +68,9 @@ async def test_the_log_names_the_service_and_the_cause(
         writer.close()
 
     dialer: Any = SimpleNamespace(
-        allowed=lambda _, found, __: found, is_own_listener=lambda *_: False, tls_for_urls=lambda _: True
+        allowed=lambda _, found, __: found,
+        is_own_listener=lambda *_: False,
+        tls_for_urls=lambda _: True,
     )
     exchange: Any = Asking()
     services = LoginServices(dialer)

@@ -10,17 +10,23 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.base.vault import Encryptor
+from smartgw.base.encryption import Encryptor
 from smartgw.features.apps.queries import changed_apps, routing_update
 from smartgw.features.apps.records import PLATFORM, RulesHead, register
 from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.proxy.worker import change_queue
 from smartgw.proxy.worker.channel import Ack, Channel, Message, Publication
 from smartgw.proxy.worker.main import Worker
-from smartgw.proxy.worker.topics import APPS, APPS_COMMITTED, APPLIED_BARRIER
+from smartgw.proxy.worker.topics import APPLIED_BARRIER, APPS, APPS_COMMITTED
 from smartgw.routing.table import AppUpdate
 from smartgw.state.kinds import Record
-from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, static_response_rules, until
+from tests.support.local_plane import (
+    LocalPlane,
+    app_with_rules,
+    local_plane,
+    static_response_rules,
+    until,
+)
 from tests.support.servers import PATIENCE
 
 

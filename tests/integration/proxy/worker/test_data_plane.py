@@ -20,7 +20,7 @@ from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.main import Worker
 from smartgw.proxy.worker.topics import APPLIED_BARRIER
 from smartgw.routing.table import HostUpdate
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from tests.support.gateway import identity_of

@@ -57,7 +57,9 @@ async def test_only_judged_addresses_of_a_name_are_dialed() -> None:
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = UpstreamUrl(False, "far.test", server.sockets[0].getsockname()[1])
-    pools = Pools(Settings.model_validate(SETTINGS), loop, DeadlineChecker(loop, 1.0), Bounds(), print)
+    pools = Pools(
+        Settings.model_validate(SETTINGS), loop, DeadlineChecker(loop, 1.0), Bounds(), print
+    )
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
     pools.handler = handler
     answers = [("169.254.169.254", "127.0.0.1"), ("169.254.169.254",)]

@@ -47,7 +47,9 @@ def toml_value(value: object) -> str:
     return json.dumps(value)
 
 
-def load_problems(path: Path | None, env: Mapping[str, str] | None = None) -> tuple[ConfigProblem, ...]:
+def load_problems(
+    path: Path | None, env: Mapping[str, str] | None = None
+) -> tuple[ConfigProblem, ...]:
     """Load an invalid configuration and return the reported problems."""
     with pytest.raises(ConfigError) as caught:
         load_config(path, env or {})
@@ -215,7 +217,9 @@ INVALID_CASES: list[tuple[str, dict[str, Any], str, str, str]] = [
 
 
 @pytest.mark.parametrize(
-    ("change", "key", "message", "fix"), [b[1:] for b in INVALID_CASES], ids=[b[0] for b in INVALID_CASES]
+    ("change", "key", "message", "fix"),
+    [b[1:] for b in INVALID_CASES],
+    ids=[b[0] for b in INVALID_CASES],
 )
 def test_each_error_is_reported(
     tmp_path: Path, change: dict[str, Any], key: str, message: str, fix: str

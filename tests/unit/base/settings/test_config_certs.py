@@ -18,7 +18,9 @@ def load_errors(folder: Path, text: str) -> str:
     try:
         load_config(path, {})
     except ConfigError as error:
-        return "\n".join(f"{problem.key}: {problem.fault}; {problem.remedy}" for problem in error.problems)
+        return "\n".join(
+            f"{problem.key}: {problem.fault}; {problem.remedy}" for problem in error.problems
+        )
     return ""
 
 

@@ -102,7 +102,11 @@ def test_password_file_must_be_private(tmp_path: Path) -> None:
     settings = load_config(path, {})
     addresses = redis_target(settings)
     assert addresses is not None
-    assert (addresses.username, addresses.password, addresses.database) == ("smartgw", "correct horse", 3)
+    assert (addresses.username, addresses.password, addresses.database) == (
+        "smartgw",
+        "correct horse",
+        3,
+    )
     assert addresses.addresses == (RedisAddress("10.0.0.5", 6379),)
     assert addresses.tls is None
     assert "horse" not in repr(settings) + repr(addresses)
@@ -117,9 +121,7 @@ def test_password_file_must_be_private(tmp_path: Path) -> None:
         ("unix:///run/valkey.sock", RedisAddress(path="/run/valkey.sock"), False),
     ],
 )
-def test_server_url_parsing(
-    tmp_path: Path, server: str, address: RedisAddress, tls: bool
-) -> None:
+def test_server_url_parsing(tmp_path: Path, server: str, address: RedisAddress, tls: bool) -> None:
     """6.6: every address format is supported, with and without TLS."""
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[redis]\nservers = ["{server}"]\n')

@@ -9,7 +9,7 @@ from smartgw.control.health.history import RESOLVED_SECONDS, ProblemHistory, roo
 from smartgw.control.health.problems import APP_SLOW
 from smartgw.features.hosts.problems import HOSTS_UNREACHABLE
 from smartgw.state.problems import DISK_FULL
-from tests.support.problems.samples import NATS_FINDING, DOWN, LIMITED, SHOP, SLOW, STATE
+from tests.support.problems.samples import DOWN, LIMITED, NATS_FINDING, SHOP, SLOW, STATE
 from tests.support.reported_errors import GATEWAY
 
 SLOW_APP = Finding(
@@ -46,13 +46,18 @@ LOST = Finding(
         # Unrelated problems are all reported.
         ([LIMITED, LOST], ["hosts_unreachable", "clients_rate_limited"]),
         # The most urgent comes first.
-        ([LIMITED, SLOW, NATS_FINDING], ["nats_down", "gateway_overloaded", "clients_rate_limited"]),
+        (
+            [LIMITED, SLOW, NATS_FINDING],
+            ["nats_down", "gateway_overloaded", "clients_rate_limited"],
+        ),
         ([NATS_FINDING, NATS_FINDING], ["nats_down"]),
         # At equal severity, problems affecting all apps come first.
         ([DOWN, NATS_FINDING], ["nats_down", "app_down"]),
     ],
 )
-def test_consequences_are_folded_into_their_cause(findings: list[Finding], expected: list[str]) -> None:
+def test_consequences_are_folded_into_their_cause(
+    findings: list[Finding], expected: list[str]
+) -> None:
     """17.2, 17.3: consequences are folded into their cause."""
     assert [problem.id for problem in root_causes(findings, GATEWAY)] == expected
 
@@ -104,7 +109,11 @@ def test_counter_increase() -> None:
     """17.1: only increases within the last minute count."""
     rising = CounterWindow()
     assert rising.increase(500, 0.0) == 0
-    assert [rising.increase(503, 30.0), rising.increase(504, 50.0), rising.increase(504, 89.0)] == [3, 4, 4]
+    assert [rising.increase(503, 30.0), rising.increase(504, 50.0), rising.increase(504, 89.0)] == [
+        3,
+        4,
+        4,
+    ]
     assert [rising.increase(504, 90.0), rising.increase(504, 110.0)] == [1, 0]
 
 

@@ -21,9 +21,21 @@ def observation(name: str, missing: str = "", error: str = "") -> Observation:
     ("observations", "states", "to_leave"),
     [
         ([observation("a"), observation("b"), observation("c")], "up up up", ""),
-        ([observation("a", "bc"), observation("b", "a"), observation("c", "a")], "partitioned up up", "a"),
-        ([observation("a", "b"), observation("b", "a"), observation("c")], "partitioned partitioned up", ""),
-        ([observation("a", error="no response"), observation("b", "a"), observation("c", "a")], "unreachable up up", ""),
+        (
+            [observation("a", "bc"), observation("b", "a"), observation("c", "a")],
+            "partitioned up up",
+            "a",
+        ),
+        (
+            [observation("a", "b"), observation("b", "a"), observation("c")],
+            "partitioned partitioned up",
+            "",
+        ),
+        (
+            [observation("a", error="no response"), observation("b", "a"), observation("c", "a")],
+            "unreachable up up",
+            "",
+        ),
         ([observation("a", error="no response"), observation("a"), observation("b")], "up up", ""),
     ],
     ids=["healthy", "isolated", "one route", "frozen", "second address"],
@@ -50,4 +62,6 @@ def test_replica_states(peer: dict[str, Any], state: str) -> None:
     assert [replica.state for replica in bucket.replicas] == ["leader", state]
     assert bucket.degraded == (state == "offline")
     expected = [] if state == "current" else [("b", f"has no current replica of smartgw ({state})")]
-    assert [(name, finding.facts["why"]) for name, finding in replica_findings([bucket])] == expected
+    assert [
+        (name, finding.facts["why"]) for name, finding in replica_findings([bucket])
+    ] == expected

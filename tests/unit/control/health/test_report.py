@@ -12,8 +12,8 @@ from smartgw.control.health.heartbeat import (
     MISSING_SECONDS,
     SILENT_SECONDS,
     GatewayReport,
-    ReportTable,
     ReportedProblem,
+    ReportTable,
     decode,
     gateway_subject,
     merge_problems,
@@ -22,7 +22,7 @@ from smartgw.control.health.heartbeat import (
 from smartgw.control.health.history import TrackedProblem, root_causes
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.problems.report import EAST, SUBJECT
-from tests.support.problems.samples import NATS_FINDING, DOWN, SLOW, STATE
+from tests.support.problems.samples import DOWN, NATS_FINDING, SLOW, STATE
 from tests.support.reported_errors import GATEWAY
 
 
@@ -43,7 +43,9 @@ def report(
 
 def nats_problem(since: float, ended: float | None = None) -> ReportedProblem:
     """Build a problem that reports a NATS outage."""
-    return ReportedProblem.of(TrackedProblem(root_causes([NATS_FINDING], GATEWAY)[0], since, 1, ended))
+    return ReportedProblem.of(
+        TrackedProblem(root_causes([NATS_FINDING], GATEWAY)[0], since, 1, ended)
+    )
 
 
 @pytest.mark.parametrize("identity", [EAST, None])
@@ -134,7 +136,11 @@ def test_cause_is_listed_before_older_problems() -> None:
 def test_the_most_urgent_report_of_a_problem_counts() -> None:
     """17.2: an app may be down in one cluster while it is still served in others."""
     served, down = (
-        ReportedProblem.of(TrackedProblem(replace(root_causes([NATS_FINDING], GATEWAY)[0], severity=severity), since))
+        ReportedProblem.of(
+            TrackedProblem(
+                replace(root_causes([NATS_FINDING], GATEWAY)[0], severity=severity), since
+            )
+        )
         for severity, since in ((Severity.WARNING, 1.0), (Severity.CRITICAL, 2.0))
     )
     (found,) = merge_problems([report(served), report(down, gateway="gw-2")])

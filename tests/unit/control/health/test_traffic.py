@@ -30,7 +30,9 @@ class Traffic:
             counts.count_rate_limited("shop", refused, 20)
         # Serialize the counts as if they came from another process.
         self.monitor.add(pickle.loads(pickle.dumps(counts)), self.now)
-        found = root_causes(self.monitor.findings(self.now, lambda app: 600, lambda app: False), GATEWAY)
+        found = root_causes(
+            self.monitor.findings(self.now, lambda app: 600, lambda app: False), GATEWAY
+        )
         self.now += STEP_SECONDS
         return list(found)
 
@@ -131,7 +133,9 @@ def test_recent_history_is_retained() -> None:
         if "" in hosts:
             counts.count_error("shop", "no_upstream")
         monitor.add(counts, STEP_SECONDS * step, (100 * (step + 1), step + 1))
-        assert [*monitor.findings(STEP_SECONDS * (step + 1), lambda app: 600, lambda app: False)] == []
+        assert [
+            *monitor.findings(STEP_SECONDS * (step + 1), lambda app: 600, lambda app: False)
+        ] == []
         assert [*monitor.update_history()] == []
         return monitor.history.for_app("shop")
 

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.control.sync.nacks import PROBATION_SECONDS, NackReason, ChangeFilter
+from smartgw.control.sync.nacks import PROBATION_SECONDS, ChangeFilter, NackReason
 from smartgw.features.apps.queries import app_tenant, changed_apps, get_app, get_rules, name_holder
 from smartgw.features.apps.records import App, RulesHead
 from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.policy import AppState
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry, StateDiff
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, StateDiff
 from smartgw.state.kinds import Record, encode, key_of
 
 
@@ -60,8 +60,15 @@ def test_change_is_applied_atomically(bursts: list[list[dict[str, bool]]]) -> No
         difference = apply_changes(refusals, *[*history.values()][-len(burst) :])
         table |= {app: get_rules(refusals.active, app) for app in changed_apps(difference)}
         refused = {number for entry in refusals.refused for number in entry.generations}
-        applied = [entry for number, records in history.items() if number not in refused for entry in records]
-        expected = {entry.app_id: entry.content for entry in applied if isinstance(entry, RulesHead)}
+        applied = [
+            entry
+            for number, records in history.items()
+            if number not in refused
+            for entry in records
+        ]
+        expected = {
+            entry.app_id: entry.content for entry in applied if isinstance(entry, RulesHead)
+        }
         assert {app: content for app, content in table.items() if content} == expected
         assert b"python" not in b"".join(expected.values())
     files.add("geo.py")
@@ -74,7 +81,8 @@ def test_facts_are_not_held_back() -> None:
     refusals, closed = make_refusals(set()), AccessPolicy(anyone=False, keys=True)
     apply_changes(refusals, [App("a", limit=1)])
     apply_changes(
-        refusals, [App("a", limit=2), App("b", limit=2, access=closed), rules("a", 1, missing_plugin=True)]
+        refusals,
+        [App("a", limit=2), App("b", limit=2, access=closed), rules("a", 1, missing_plugin=True)],
     )
     apply_changes(refusals, [App("a", limit=2, state=AppState.SUSPENDED)])
     assert get_app(refusals.active, "a") == App("a", limit=1, state=AppState.SUSPENDED)
@@ -107,7 +115,9 @@ def test_no_app_is_held_for_another_tenant() -> None:
     """
     refusals, closed = make_refusals(set()), AccessPolicy(anyone=False, keys=True)
     apply_changes(refusals, [App("a", tenant="acme"), rules("a", 1)])
-    apply_changes(refusals, [App("b", tenant="acme", access=closed), rules("a", 2, missing_plugin=True)])
+    apply_changes(
+        refusals, [App("b", tenant="acme", access=closed), rules("a", 2, missing_plugin=True)]
+    )
     assert app_tenant(refusals.active, "b") == "acme"
     apply_changes(refusals, [App("a", tenant="beta")])
     assert app_tenant(refusals.active, "a") == "beta"

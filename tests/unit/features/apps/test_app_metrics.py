@@ -29,7 +29,9 @@ def test_registered_apps_have_their_own_series() -> None:
     assert 'smartgw_app_requests_total{app="shop",status_class="2xx"} 2\n' in text
     assert 'smartgw_app_requests_total{app="(other)",status_class="5xx"} 4\n' in text
     assert 'smartgw_app_errors_total{app="shop",reason="no_upstream"} 2\n' in text
-    expected_line = 'smartgw_upstream_requests_total{app="shop",route="llama-3",upstream="canary"} 2\n'
+    expected_line = (
+        'smartgw_upstream_requests_total{app="shop",route="llama-3",upstream="canary"} 2\n'
+    )
     assert expected_line in text
     assert text.count("smartgw_upstream_requests_total{") == 1
     assert 'smartgw_app_request_duration_seconds_bucket{app="shop",le="0.001"} 0\n' in text

@@ -5,28 +5,32 @@ from typing import Any
 import pytest
 
 from smartgw.base.telemetry.labels import TokenKind
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.kinds import keep_internal
 from smartgw.features.apps.monitor import find_bypasses
 from smartgw.features.apps.queries import changed_apps, get_app, is_internal_app, routing_update
 from smartgw.features.apps.records import App, app_key
-from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.remote.source import StateSubset
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.table import AppUpdate, RoutingTable
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import decode, encode
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 
 
 def app(app_id: str, *deployed: str, tenant: str | None = None, **access: Any) -> App:
     if deployed:
-        access["catalog"] = {"models": {"m": [{"id": deployed_id, "app": deployed_id} for deployed_id in deployed]}}
+        access["catalog"] = {
+            "models": {"m": [{"id": deployed_id, "app": deployed_id} for deployed_id in deployed]}
+        }
     return App(app_id, tenant=tenant, access=read_access_policy(access))
 
 
 def state(*apps: App) -> ConfigState:
-    return ConfigState().with_change({app_key(deployed_id.app_id): deployed_id for deployed_id in apps})[0]
+    return ConfigState().with_change(
+        {app_key(deployed_id.app_id): deployed_id for deployed_id in apps}
+    )[0]
 
 
 def test_catalog_apps_stay_public() -> None:
@@ -39,7 +43,9 @@ def test_catalog_apps_stay_public() -> None:
 
 
 def test_only_the_last_deployment_makes_the_exposure_explicit() -> None:
-    config_state = state(app("one", "gpu", "open"), app("two", "gpu"), app("open", exposure="public"))
+    config_state = state(
+        app("one", "gpu", "open"), app("two", "gpu"), app("open", exposure="public")
+    )
     assert keep_internal(config_state, {app_key("one"): None}) == {}
     both = dict.fromkeys(map(app_key, ("one", "two")))
     assert keep_internal(config_state, both) == {app_key("gpu"): app("gpu", exposure="internal")}

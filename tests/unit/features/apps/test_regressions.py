@@ -8,6 +8,7 @@ from smartgw.base.telemetry.problem import Problem
 from smartgw.base.telemetry.traffic_counts import TrafficCounts, section_bit
 from smartgw.control.health.history import root_causes
 from smartgw.control.health.traffic import TrafficWatch
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.records import PLATFORM, App, app_key, rules_key
 from smartgw.features.apps.regressions import (
     ONSET_SECONDS,
@@ -16,8 +17,7 @@ from smartgw.features.apps.regressions import (
     RegressionWatch,
     app_change,
 )
-from smartgw.features.apps.terms import read_access_policy
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from tests.support.reported_errors import GATEWAY
 
 SCAN = [f"/probe-{number}" for number in range(30)]

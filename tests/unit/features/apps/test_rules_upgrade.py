@@ -12,7 +12,7 @@ from smartgw.features.rollouts.records import RolloutPiece, rollout_in
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import RulesRefused
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import decode
 from tests.support.paths import DATA_DIR
 
@@ -22,7 +22,9 @@ def state() -> ConfigState:
     """The shared state with records that a version before the rename wrote."""
     lines = (DATA_DIR / "records_former_names.txt").read_text("utf-8").splitlines()
     values = dict(line.split(" ", 1) for line in lines)
-    return ConfigState().with_change({key: decode(key, value.encode()) for key, value in values.items()})[0]
+    return ConfigState().with_change(
+        {key: decode(key, value.encode()) for key, value in values.items()}
+    )[0]
 
 
 def test_stored_rules_are_read_with_the_current_names(state: ConfigState) -> None:

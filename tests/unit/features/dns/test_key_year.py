@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.vault import load_encryptor
+from smartgw.base.encryption import load_encryptor
 from smartgw.features.dns.keys import ZoneKeys
 from smartgw.features.dns.survey import Answers, ZoneSurvey
 from smartgw_dns.dns_answer import DnsAnswer
@@ -131,7 +131,9 @@ async def world(tmp_path: Any) -> AsyncIterator[DnssecSimulation]:
 
 
 @pytest.mark.parametrize(("delay", "forgets"), [(DAY, 0), (WEEK, 0), (DAY, 70)])
-async def test_a_year_has_no_bogus_answer(world: DnssecSimulation, delay: int, forgets: int) -> None:
+async def test_a_year_has_no_bogus_answer(
+    world: DnssecSimulation, delay: int, forgets: int
+) -> None:
     """8.10: sign, roll twice and unsign, while an impatient operator tries each unsafe step."""
     world.delay, end = delay, world.now + 365 * DAY
     for action in ("sign", "roll", "roll"):
@@ -193,7 +195,9 @@ async def test_a_ds_left_at_the_parent_keeps_the_zone_signed(world: DnssecSimula
 
 
 @pytest.mark.parametrize("days", [1, 14, 90])
-async def test_a_secondary_that_is_cut_off_expires_first(world: DnssecSimulation, days: int) -> None:
+async def test_a_secondary_that_is_cut_off_expires_first(
+    world: DnssecSimulation, days: int
+) -> None:
     """8.9: signatures last longer than any EXPIRE and TTL (DNSViz issue 149)."""
     await world.anchor()
     before = world.dns.zones.version(ORIGIN)

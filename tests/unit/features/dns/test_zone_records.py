@@ -16,7 +16,7 @@ from smartgw.features.dns.records import (
     origin_of_key,
     part_name,
 )
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import MAX_BYTES, VERSION, UnreadableRecord, decode, encode, key_of
 from smartgw_dns.zones.zone_storage import MAX_SHARDS
 from tests.support.dns.zones import wire

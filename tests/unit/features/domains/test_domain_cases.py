@@ -12,8 +12,8 @@ from smartgw.features.domains.proofs import (
     ProofFinding,
     ProofVerdict,
     decisive_finding,
-    evaluate_servers,
     detect_misplaced,
+    evaluate_servers,
     proof_file,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
@@ -126,7 +126,9 @@ def test_original_proof_method_decides() -> None:
     assert decisive_finding(findings, DomainProof.TXT) == (DomainProof.TXT, gone)
     assert decisive_finding(findings, DomainProof.FILE) == (DomainProof.FILE, down)
     assert decisive_finding(findings, None) == (DomainProof.TXT, gone)
-    assert decisive_finding({DomainProof.TXT: gone, DomainProof.CNAME: PROVEN}, DomainProof.TXT) == (
+    assert decisive_finding(
+        {DomainProof.TXT: gone, DomainProof.CNAME: PROVEN}, DomainProof.TXT
+    ) == (
         DomainProof.CNAME,
         PROVEN,
     )

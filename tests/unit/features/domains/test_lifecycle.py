@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.domains import lifecycle
-from smartgw.features.domains.lifecycle import DAY, GRACE_SECONDS, ClaimState, ClaimLifecycle
+from smartgw.features.domains.lifecycle import DAY, GRACE_SECONDS, ClaimLifecycle, ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofVerdict
 
 APPS = ("one", "two", "three")
@@ -135,7 +135,9 @@ def test_at_most_one_proven_app_is_served(events: list[tuple[str, str, float]]) 
 @given(st.lists(st.floats(1, 10 * DAY), min_size=1, max_size=20))
 def test_dns_outage_changes_nothing(waits: list[float]) -> None:
     """7.6: an active domain stays active for as long as DNS is unreachable."""
-    claim = lifecycle.apply_check(lifecycle.request(None, 0, "t", mapped=True), 0, ProofVerdict.PROVEN)
+    claim = lifecycle.apply_check(
+        lifecycle.request(None, 0, "t", mapped=True), 0, ProofVerdict.PROVEN
+    )
     now = 0.0
     for wait in waits:
         now += wait
@@ -145,7 +147,10 @@ def test_dns_outage_changes_nothing(waits: list[float]) -> None:
     assert claim.state is ClaimState.ACTIVE
 
 
-@given(st.sampled_from([s for s in ClaimState if s not in lifecycle.ENDED_STATES]), st.floats(0, 40 * DAY))
+@given(
+    st.sampled_from([s for s in ClaimState if s not in lifecycle.ENDED_STATES]),
+    st.floats(0, 40 * DAY),
+)
 def test_restart_keeps_the_check_schedule(state: ClaimState, later: float) -> None:
     """7.4: the schedule is rebuilt, with the next check within the maximum delay."""
     claim = ClaimLifecycle(state, True, 1_000.0, None, "t")

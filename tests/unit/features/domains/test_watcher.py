@@ -9,7 +9,7 @@ import pytest
 from smartgw.control.health.history import root_causes
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
-from smartgw.features.domains.prober import Claim, CheckResult
+from smartgw.features.domains.prober import CheckResult, Claim
 from smartgw.features.domains.proofs import (
     PROVEN,
     DomainProof,
@@ -19,7 +19,7 @@ from smartgw.features.domains.proofs import (
 )
 from smartgw.features.domains.records import DomainClaim, DomainProber, domain_key, get_claim
 from smartgw.features.domains.service import MAX_CONCURRENT_CHECKS, MAX_REQUESTED, DomainWatcher
-from smartgw.state.desired import Stored
+from smartgw.state.config_state import Stored
 from smartgw.state.interface import AUTHORSHIP, Authorship, authorship
 from smartgw.state.kinds import Record, key_of
 from tests.support.domains.stores import FollowedStore
@@ -151,7 +151,10 @@ async def test_a_domain_moves_when_its_holder_has_no_record() -> None:
     assert await harness.run_checks(app_id="blog") is ClaimState.PROVEN
     harness.dns["eu"].findings["shop"] = GONE
     assert await harness.run_checks(app_id="blog") is ClaimState.ACTIVE
-    assert (harness.get_claim("shop").state, harness.get_claim("shop").taken) == (ClaimState.RELEASED, True)
+    assert (harness.get_claim("shop").state, harness.get_claim("shop").taken) == (
+        ClaimState.RELEASED,
+        True,
+    )
     await harness.stop()
 
 
@@ -224,7 +227,9 @@ async def test_unproven_claim_keeps_its_reason() -> None:
     await harness.stop()
 
 
-@pytest.mark.parametrize(("finding", "wait"), [(PROVEN, DAY), (NO_ANSWER_FINDING, HOUR), (GONE, HOUR)])
+@pytest.mark.parametrize(
+    ("finding", "wait"), [(PROVEN, DAY), (NO_ANSWER_FINDING, HOUR), (GONE, HOUR)]
+)
 async def test_next_check_is_scheduled_automatically(finding: ProofFinding, wait: float) -> None:
     """7.4: checks run daily, or hourly if inconclusive or missing."""
     harness = WatcherHarness("eu")

@@ -10,7 +10,7 @@ from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health.events import EventLog
 from smartgw.control.health.history import root_causes
 from smartgw.control.health.traffic import TrafficWatch
-from smartgw.features.hosts.monitor import RESTART_SECONDS, APP_BATCH_SIZE, HostMonitor
+from smartgw.features.hosts.monitor import APP_BATCH_SIZE, RESTART_SECONDS, HostMonitor
 from smartgw_hosts.registry.records import HostState
 from tests.support.problems.hosts import host, problems
 from tests.support.reported_errors import GATEWAY
@@ -90,8 +90,13 @@ def test_hosts_that_are_lost(reasons: list[str], owner: bool, expected: list[str
     monitor = HostMonitor("east", EventLog())
     names = [f"h{number}" for number in range(len(reasons))]
     monitor.apply_changes([host(name) for name in names], [], 0.0)
-    monitor.apply_changes([host(*pair, "status 501") for pair in zip(names, reasons, strict=True)], [], 0.0)
-    found = [f"{problem_entry.severity} {problem_entry.message} {problem_entry.effect}" for problem_entry in problems(monitor, owner=owner)]
+    monitor.apply_changes(
+        [host(*pair, "status 501") for pair in zip(names, reasons, strict=True)], [], 0.0
+    )
+    found = [
+        f"{problem_entry.severity} {problem_entry.message} {problem_entry.effect}"
+        for problem_entry in problems(monitor, owner=owner)
+    ]
     assert len(found) == len(expected)
     for line, prefix in zip(found, expected, strict=True):
         assert line.startswith(prefix)
@@ -164,7 +169,10 @@ def test_an_app_whose_owner_never_had_a_host() -> None:
             peers=True,
             missed=traffic.apps_without_hosts(),
         )
-        return [f"{problem_entry.severity} {problem_entry.message}" for problem_entry in root_causes(filter(None, findings), GATEWAY)]
+        return [
+            f"{problem_entry.severity} {problem_entry.message}"
+            for problem_entry in root_causes(filter(None, findings), GATEWAY)
+        ]
 
     assert problems_at(0.0) == []
     assert problems_at(RESTART_SECONDS) == [
@@ -174,7 +182,9 @@ def test_an_app_whose_owner_never_had_a_host() -> None:
         )
     ]
     assert problems_at(RESTART_SECONDS, owner=False) == []
-    monitor.apply_changes([replace(host("h0", "app_unreachable"), verified_at=None)], [], RESTART_SECONDS)
+    monitor.apply_changes(
+        [replace(host("h0", "app_unreachable"), verified_at=None)], [], RESTART_SECONDS
+    )
     assert problems_at(RESTART_SECONDS) == [
         "critical No healthy hosts in east for shop: h0 joined, but cannot reach the app."
     ]

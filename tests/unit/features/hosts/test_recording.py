@@ -33,7 +33,9 @@ class Session:
         self.host = SimulatedHost(apps=tuple(f"app-{n}" for n in range(20)))
         self.started_at = time.monotonic()
         key = identity_of("h1").public_key
-        self.pool.enroll([Enrollment("h1", key, CLUSTER, ("*",))], self.started_at, WALL_CLOCK_START)
+        self.pool.enroll(
+            [Enrollment("h1", key, CLUSTER, ("*",))], self.started_at, WALL_CLOCK_START
+        )
 
     def send_heartbeat(self) -> None:
         now = time.monotonic()
@@ -76,7 +78,9 @@ def test_files_are_rotated(path: Path) -> None:
     for _ in range(5):
         session.send_heartbeat()
     session.recording.stop()
-    assert path.stat().st_size + session.recording.rotated_path.stat().st_size <= MAX_RECORDING_BYTES
+    assert (
+        path.stat().st_size + session.recording.rotated_path.stat().st_size <= MAX_RECORDING_BYTES
+    )
     assert replay_file(path).dump() == session.pool.dump()
     assert replay_file(session.recording.rotated_path).record("h1") is not None
     assert session.recording.counters["lost"] == 0

@@ -41,7 +41,9 @@ def path(tmp_path: Path) -> Path:
 
 
 @asynccontextmanager
-async def watching(file: EnrollmentRegistry, fails: Callable[[], bool] = lambda: False) -> AsyncIterator[UpdateQueue]:
+async def watching(
+    file: EnrollmentRegistry, fails: Callable[[], bool] = lambda: False
+) -> AsyncIterator[UpdateQueue]:
     updates: UpdateQueue = asyncio.Queue()
 
     def changed(enrollments: tuple[Enrollment, ...]) -> None:

@@ -6,7 +6,7 @@ from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
 from smartgw.features.metering import usage
 from smartgw.features.metering.usage import UsageBook, UsageKey
 from smartgw.proxy.access_log import AccessLog
-from smartgw.proxy.log_line import count, build_log_entry
+from smartgw.proxy.log_line import build_log_entry, count
 from smartgw.proxy.worker.channel import FrameDecoder, Report, encode
 from tests.support.access_log import entry
 from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of

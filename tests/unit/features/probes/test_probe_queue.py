@@ -1,6 +1,6 @@
 """Tests that tenants share the probe queue fairly (contract 16.18)."""
 
-from smartgw.features.probes.service import ProbeState, ProbeQueue
+from smartgw.features.probes.service import ProbeQueue, ProbeState
 
 
 def add(queue: ProbeQueue, name: str, tenant: str, due: float) -> None:

@@ -17,7 +17,7 @@ from smartgw.features.remote.source import BundleSource, StateSubset
 from smartgw.features.remote.verify import BundleRecipient, VerifiedBundle
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.disk.bundle import (
     DELTA_FORMAT,
     BundleScope,
@@ -80,9 +80,9 @@ def test_each_source_comes_to_the_same(changes: list[dict[Record, bool]]) -> Non
     desired = having(ConfigState(), *OWN, *OTHERS)
     followed = portion_of(desired)
     for change in changes:
-        desired = desired.with_change({key_of(one): one if put else None for one, put in change.items()})[
-            0
-        ]
+        desired = desired.with_change(
+            {key_of(one): one if put else None for one, put in change.items()}
+        )[0]
         followed.update(desired)
         fresh = portion_of(desired)
         assert followed.values == fresh.values

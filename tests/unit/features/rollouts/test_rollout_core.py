@@ -11,12 +11,17 @@ from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
 from smartgw.control.health.traffic_history import TrafficHistory
 from smartgw.features.rollouts.data.traffic import MISROUTED
-from smartgw.features.rollouts.machine import ROLLOUT_ACTIONS, ActionRejected, RolloutMachine, initial_progress
+from smartgw.features.rollouts.machine import (
+    ROLLOUT_ACTIONS,
+    ActionRejected,
+    RolloutMachine,
+    initial_progress,
+)
 from smartgw.features.rollouts.records import Rollout
 from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.strategy import Strategy
 from smartgw.state.kinds import decode, encode, key_of
-from tests.support.cases.rollouts import ANSWERS, callers, apply_event, rollouts
+from tests.support.cases.rollouts import ANSWERS, apply_event, callers, rollouts
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "bundles"
@@ -33,7 +38,11 @@ def test_the_cases() -> None:
 @given(
     st.sampled_from(["immediate", "staged", "canary"]),
     st.integers(0, 2),
-    st.lists(st.tuples(st.sampled_from([*ROLLOUT_ACTIONS, *ANSWERS, "ack", "ack"]), st.sampled_from(NAMES))),
+    st.lists(
+        st.tuples(
+            st.sampled_from([*ROLLOUT_ACTIONS, *ANSWERS, "ack", "ack"]), st.sampled_from(NAMES)
+        )
+    ),
 )
 def test_any_order_of_events(name: Any, most: int, events: list[tuple[str, str]]) -> None:
     """16.12, 16.14: final states are final, shares change only between steps, and completion covers

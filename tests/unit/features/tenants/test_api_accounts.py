@@ -20,7 +20,7 @@ from smartgw.features.remote.records import RemoteGateway
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import Record, key_of
 from tests.support.api.fakes import FakeGateway, make_fake_api
 

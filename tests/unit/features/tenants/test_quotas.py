@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.encryption import Encryptor
 from smartgw.base.os import descriptors
 from smartgw.base.rights import UNRESTRICTED_RIGHTS, ServiceRights
 from smartgw.base.secrets import Secret
-from smartgw.base.vault import Encryptor
 from smartgw.control.api.responses import ApiError
 from smartgw.features.apps.records import RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
@@ -25,7 +25,7 @@ from smartgw.features.tenants.entitlements import Entitlements, Ledger, QuotaExc
 from smartgw.features.tenants.quotas import Quota
 from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused
 from smartgw.state.kinds import Record, decode, encode, key_of
 from smartgw.state.tenant_queue import TenantQueue
@@ -160,7 +160,9 @@ def test_which_quotas_apply_to_the_operator() -> None:
     assert exceeded([app(tenant=None)], [checked(500)], UNRESTRICTED_RIGHTS) is None
     assert exceeded(KEYS, [key(1_000)], UNRESTRICTED_RIGHTS) is None
     assert exceeded([tenant(api_keys=0)], [key(1)], UNRESTRICTED_RIGHTS) == "api_keys"
-    assert exceeded([app(tenant=None), checked(500)], [app()], UNRESTRICTED_RIGHTS) == "checked_urls"
+    assert (
+        exceeded([app(tenant=None), checked(500)], [app()], UNRESTRICTED_RIGHTS) == "checked_urls"
+    )
     confined = ServiceRights(frozenset({"default"}))
     assert exceeded([app(tenant=None)], [checked(500)], confined) == "checked_urls"
 

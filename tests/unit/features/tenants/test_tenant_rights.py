@@ -12,8 +12,8 @@ from smartgw.base.rights import UNRESTRICTED_RIGHTS, Right, ServiceRights
 from smartgw.base.secrets import Secret
 from smartgw.control.api.operations import Call
 from smartgw.control.api.responses import ApiError, allow, resolve_tenant
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.records import PLATFORM, App, RulesHead, app_key, register, rules_key
-from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.changes.api.apply import authorize, can_access_past_change
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord
@@ -26,7 +26,7 @@ from smartgw.features.tenants.feature import record_affected_tenants
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 
 Change = dict[str, Any]
@@ -331,7 +331,10 @@ def test_a_change_may_touch_only_the_tenants_own_records(
     wanted: Change, expected: str, dry_run: bool
 ) -> None:
     assert authorization_outcome(ChangeDocument(dict(wanted)), ACME, dry_run=dry_run) == expected
-    assert authorization_outcome(ChangeDocument(dict(wanted)), UNRESTRICTED_RIGHTS, dry_run=dry_run) == OK
+    assert (
+        authorization_outcome(ChangeDocument(dict(wanted)), UNRESTRICTED_RIGHTS, dry_run=dry_run)
+        == OK
+    )
 
 
 @pytest.mark.parametrize("rights", [READ_ONLY, ServiceRights(may=READ_ONLY.may)])
@@ -367,7 +370,9 @@ async def test_a_past_change_is_visible_only_if_it_was_and_still_is_the_tenants(
     # No record is newer than the generation, so the history is never read.
     durable = cast("Any", SimpleNamespace(desired=state(app() | THEIRS)))
     assert await can_access_past_change(call_with(ACME), [past], durable, generation=100) == visible
-    assert await can_access_past_change(call_with(UNRESTRICTED_RIGHTS), [past], durable, generation=100)
+    assert await can_access_past_change(
+        call_with(UNRESTRICTED_RIGHTS), [past], durable, generation=100
+    )
 
 
 def test_who_owns_a_record() -> None:
@@ -388,4 +393,9 @@ def test_who_owns_a_record() -> None:
     ],
 )
 def test_a_write_notes_the_tenants_it_affects(change: Change, expected: set[str | None]) -> None:
-    assert as_author(UNRESTRICTED_RIGHTS, lambda: record_affected_tenants(state(app()), change)).tenants == expected
+    assert (
+        as_author(
+            UNRESTRICTED_RIGHTS, lambda: record_affected_tenants(state(app()), change)
+        ).tenants
+        == expected
+    )

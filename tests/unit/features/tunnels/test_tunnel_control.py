@@ -16,9 +16,9 @@ from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.labels import TunnelEnd
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, register
-from smartgw.features.apps.terms import read_access_policy
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import pool_settings
@@ -32,9 +32,9 @@ from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.tunnels import (
     RECONNECT_SECONDS,
     AdmittedTunnel,
-    HandshakeRequest,
     EndedTunnel,
     HandshakeNonce,
+    HandshakeRequest,
     RefusedTunnel,
 )
 from smartgw_hosts.ownership.clusters import parse
@@ -42,7 +42,12 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tunnel.opening import Greeting, HandshakeReason, encode_handshake, read_handshake
+from smartgw_hosts.tunnel.handshake import (
+    Greeting,
+    HandshakeReason,
+    encode_handshake,
+    read_handshake,
+)
 from tests.support.api.fakes import FakeDrain
 from tests.support.api.stores import MemoryStore
 from tests.support.gateway import identity_of
@@ -98,7 +103,9 @@ class Gateway:
         opening = read_handshake(data, len(data))
         nonce = HandshakeNonce(GREETING.nonce, time.monotonic())
         answer = await self.tunnels.authorize(
-            HandshakeRequest(PLACE, number, opening, nonce, "127.0.0.1", local=True, capacity=capacity)
+            HandshakeRequest(
+                PLACE, number, opening, nonce, "127.0.0.1", local=True, capacity=capacity
+            )
         )
         return answer.fault if isinstance(answer, RefusedTunnel) else answer
 
@@ -271,7 +278,9 @@ async def with_token(folder: Path, *, uses: int, ephemeral: bool = False) -> Gat
     return gateway
 
 
-async def join(gateway: Gateway, name: str, app_id: str = "shop") -> AdmittedTunnel | HandshakeReason:
+async def join(
+    gateway: Gateway, name: str, app_id: str = "shop"
+) -> AdmittedTunnel | HandshakeReason:
     return await gateway.open(name, "join-1.secret", hash(name), host_id=name, app_id=app_id)
 
 

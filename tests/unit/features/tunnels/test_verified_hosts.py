@@ -2,7 +2,12 @@
 
 from dataclasses import replace
 
-from smartgw.features.tunnels.joining import FRESH_APPROVAL_SECONDS, STALE_APPROVAL_SECONDS, HostClaim, VerifiedHosts
+from smartgw.features.tunnels.joining import (
+    FRESH_APPROVAL_SECONDS,
+    STALE_APPROVAL_SECONDS,
+    HostClaim,
+    VerifiedHosts,
+)
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateway import identity_of
 

@@ -9,7 +9,7 @@ import pytest
 from smartgw.base.settings.core import AuthConfig
 from smartgw.base.telemetry.traffic_counts import TrafficCounts
 from smartgw.proxy.auth.token_cache import REFRESH_AFTER_SECONDS, STALE_AFTER_SECONDS
-from smartgw.proxy.log_line import count, build_log_entry
+from smartgw.proxy.log_line import build_log_entry, count
 from tests.support.api import issuer as issuing
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer
 

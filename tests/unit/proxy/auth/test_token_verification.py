@@ -122,4 +122,6 @@ def test_malformed_claims_are_refused(claims: dict[str, Any]) -> None:
 def test_a_token_for_the_api_never_opens_an_app() -> None:
     caller = verify(sign())
     assert isinstance(caller, Caller)
-    assert authorize_consumer(caller, OPEN_ACCESS, optional=True) == CallerRefusal(Reason.UNAUTHORIZED)
+    assert authorize_consumer(caller, OPEN_ACCESS, optional=True) == CallerRefusal(
+        Reason.UNAUTHORIZED
+    )

@@ -13,7 +13,7 @@ from smartgw.proxy.worker.channel import FrameDecoder, Publication, encode
 from smartgw.proxy.worker.topics import APPS, HOSTS, PART_BYTES, partition
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import AppUpdate, HostUpdate
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode as encode_record
 from smartgw.state.kinds import key_of
 from smartgw_hosts.ownership.clusters import MAX_BYTES, parse

@@ -197,7 +197,9 @@ def test_a_vector(vector: dict[str, Any]) -> None:
     value = vector["value"].encode()
     assert key.key_id.hex() == vector["key_id"]
     assert sign(key, mark, *at, nonce) == value
-    assert key.handshake_tag(bytes.fromhex(vector["sender_nonce"]), nonce).hex() == vector["link_tag"]
+    assert (
+        key.handshake_tag(bytes.fromhex(vector["sender_nonce"]), nonce).hex() == vector["link_tag"]
+    )
     ring = Keyring(ends[1], [theirs], {ends[0]: [mine.public_key]})
     before = vector["counter"] - 1
     assert said(verify(value, ring, *at, nonce, before, vector["time_ms"])) == said(mark)

@@ -9,7 +9,7 @@ from smartgw.features.apps.records import App, RulesHead
 from smartgw.features.tenants.records import TENANT_CODEC, Tenant
 from smartgw.routing.rules.egress import is_from_tenant, tenant_refusal, tenant_via
 from smartgw.routing.table import AppUpdate
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import Record, decode, encode, key_of
 
 
@@ -68,7 +68,11 @@ def test_changing_networks_updates_only_the_apps_of_that_tenant() -> None:
     tenant = Tenant("acme", networks=("10.0.0.0/8",))
     assert decode(tenant.key, encode(tenant)) == tenant
     after, difference = before.with_change({tenant.key: tenant})
-    assert changed_apps(difference) == changed_apps(after.with_change({tenant.key: None})[1]) == {"shop"}
+    assert (
+        changed_apps(difference)
+        == changed_apps(after.with_change({tenant.key: None})[1])
+        == {"shop"}
+    )
     updates = [routing_update(after, app) for app in ("shop", "bank", "own")]
     networks = [one.policy.networks for one in updates if isinstance(one, AppUpdate)]
     assert networks == [(ip_network("10.0.0.0/8"),), (), None]

@@ -207,7 +207,10 @@ def test_a_request_with_too_many_values_is_refused() -> None:
 def test_rules_that_cannot_be_read_let_nobody_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     """15.7: their guards are unknown; other apps must not be affected."""
     update = AppUpdate("shop", None, (), AppPolicy(), b'{"plugins": []}')
-    tables = [app_rules.with_compiled_rules(replace(update, rules=rules)).policy.rules for rules in (b"", b"{}")]
+    tables = [
+        app_rules.with_compiled_rules(replace(update, rules=rules)).policy.rules
+        for rules in (b"", b"{}")
+    ]
     monkeypatch.setattr(app_rules, "read", lambda _: 1 // 0)
     tables.append(app_rules.with_compiled_rules(update).policy.rules)
     assert [table and table.readable for table in tables] == [False, True, False]

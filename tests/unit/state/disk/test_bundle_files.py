@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.commands.main import main
 from smartgw.features.apps.records import App, RulesHead
-from smartgw.state.desired import ConfigState
+from smartgw.state.config_state import ConfigState
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
 from smartgw.state.disk.cache import bundle_of
 from smartgw.state.kinds import key_of

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.apps.records import App, app_key
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.disk.bundle import Checksums
 from smartgw.state.kinds import encode
 
@@ -38,7 +38,9 @@ def test_the_way_to_the_records_does_not_count(
     for name, numbers, value in steps:
         change = {f"{name}.{number}": value for number in numbers}
         after = checksums.with_changes(change)
-        assert after.differing_keys(checksums) == sorted(k for k in change if values.get(k) != value)
+        assert after.differing_keys(checksums) == sorted(
+            k for k in change if values.get(k) != value
+        )
         values = {key: one for key, one in (values | change).items() if one is not None}
         assert after.version == plain_version(values)
         assert [*after] == sorted(values)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.apps.records import app_key, register
-from smartgw.state.desired import ConfigState, Draft, KeyValueEntry
+from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.disk import cache
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,

@@ -109,9 +109,13 @@ def test_older_generation() -> None:
 
 def test_oversize(monkeypatch: pytest.MonkeyPatch) -> None:
     """11.2: An oversized file is rejected before it can exhaust memory."""
-    monkeypatch.setattr(cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, max_bytes=len(DATA)))
+    monkeypatch.setattr(
+        cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, max_bytes=len(DATA))
+    )
     assert read(DATA)
-    monkeypatch.setattr(cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, max_bytes=len(DATA) - 1))
+    monkeypatch.setattr(
+        cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, max_bytes=len(DATA) - 1)
+    )
     assert fault(DATA) is FileRejectReason.OVERSIZE
 
 

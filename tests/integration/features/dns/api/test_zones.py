@@ -15,7 +15,7 @@ from multidict import CIMultiDict
 from smartgw.features.dns.api import models
 from smartgw.features.dns.records import ZoneHead
 from smartgw.features.dns.service import Nameserver
-from smartgw.state.desired import Stored
+from smartgw.state.config_state import Stored
 from smartgw.state.kinds import Record
 from smartgw_dns.doh_json import differences_json
 from smartgw_dns.zones.changes import Difference

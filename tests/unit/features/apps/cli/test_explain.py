@@ -3,7 +3,7 @@
 import pytest
 
 from smartgw.cli.errors import CommandError
-from smartgw.features.apps.cli.explain import sort_by_serving_cluster, nearest_hostname, split_url
+from smartgw.features.apps.cli.explain import nearest_hostname, sort_by_serving_cluster, split_url
 
 NAMES = ("shop.smart-app.example", "blog.smart-app.example", "www.shoes.example")
 

@@ -7,7 +7,7 @@ from typing import cast
 from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.interface import Conflict, StateUnavailable
 
 

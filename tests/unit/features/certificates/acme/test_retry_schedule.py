@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw_certs.schedule import DAY, HOUR, MINUTE, RetryDecision, NextAction
+from smartgw_certs.schedule import DAY, HOUR, MINUTE, NextAction, RetryDecision
 
 NOW = 1_800_000_000
 MISSING = CertificateRecord(("shop.example.com",))

@@ -14,7 +14,9 @@ NAME = "shop.smart-app.test"
 
 def presented_names(certificates: ServerCertificates, name: str) -> frozenset[str]:
     """Return the names in the served certificate, for a whole or fragmented ClientHello."""
-    found = {_shown(certificates, name, single_record=single_record) for single_record in (False, True)}
+    found = {
+        _shown(certificates, name, single_record=single_record) for single_record in (False, True)
+    }
     assert len(found) == 1
     return found.pop()
 

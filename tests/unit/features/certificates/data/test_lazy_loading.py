@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.vault import Encryptor
+from smartgw.base.encryption import Encryptor
 from smartgw.features.certificates.bucket_file import RecordCache
 from smartgw.features.certificates.data import cache
 from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
-from smartgw.state.desired import KeyValueEntry
+from smartgw.state.config_state import KeyValueEntry
 from tests.support.gateway import identity_of
 from tests.support.tls import authority
 

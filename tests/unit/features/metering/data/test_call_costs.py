@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.apps.terms import read_access_policy
+from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.metering.data.body_reader import FILE_TOKENS, BadCall
 from smartgw.features.metering.data.held_body import HeldBody
 from smartgw.features.metering.data.operations import FORMATS, CallFormat, find_rewritten
@@ -159,7 +159,12 @@ def test_an_ambiguous_or_unlimited_call_is_rejected(body: dict[str, Any], pointe
 
 def test_names_in_the_clients_own_data_are_not_restricted() -> None:
     client_data = {"Model": 1, "model": 2, "Type": 3, "N": 4, "max_tokens": -1}
-    body = {"tools": [{"parameters": client_data}], "metadata": client_data, "_type": "a", "max_tokens": 7}
+    body = {
+        "tools": [{"parameters": client_data}],
+        "metadata": client_data,
+        "_type": "a",
+        "max_tokens": 7,
+    }
     assert plan_call(CHAT, body).cap == 7
 
 
@@ -234,6 +239,8 @@ def test_usage_of_only_one_of_several_answers_is_not_trusted() -> None:
 def test_a_rewrite_does_not_make_a_call_cheaper(
     requested: CallFormat | int, target: str, expected: CallFormat | int
 ) -> None:
-    access = read_access_policy({"protocol": "llm", "llm": {"paths": {"POST /v1/audio/speech": 500}}})
+    access = read_access_policy(
+        {"protocol": "llm", "llm": {"paths": {"POST /v1/audio/speech": 500}}}
+    )
     assert access is not None
     assert find_rewritten(access, b"POST", target.encode(), requested) == expected

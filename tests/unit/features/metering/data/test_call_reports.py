@@ -19,8 +19,8 @@ from smartgw.base.telemetry.model_counts import (
     labels_of,
 )
 from smartgw.base.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
+from smartgw.features.apps.access_policy import read_access_policy, write_access_policy
 from smartgw.features.apps.api.metrics import gen_ai_families
-from smartgw.features.apps.terms import read_access_policy, write_access_policy
 from smartgw.features.metering.data.call import MeteredCall
 from smartgw.features.metering.data.call_reports import (
     MAX_NAMES_PER_CALLER,

@@ -16,14 +16,14 @@ from smartgw.base.codec import validate
 from smartgw.control.api.models import Id, Model
 from smartgw.routing.access_policy import (
     CALLER_KINDS,
-    OUTPUT_TOKEN_RANGE,
-    LLM_MAX_BODY_BYTES,
     LLM_BUDGETS,
+    LLM_MAX_BODY_BYTES,
     MAX_TEXT,
     OPEN_ACCESS,
+    OUTPUT_TOKEN_RANGE,
     THOUSANDTHS,
-    AppProtocol,
     AccessPolicy,
+    AppProtocol,
     IssuerRule,
     LlmPolicy,
     TokenWeights,
@@ -223,7 +223,11 @@ ACCESS_POLICY_FIELDS: Final = tuple(AccessPolicySpec.model_fields)
 
 def read_access_policy(fields: Mapping[str, object]) -> AccessPolicy | None:
     """Validate and parse the access policy fields of a stored app. Raises ValueError."""
-    return parse_access_policy(validate(AccessPolicySpec.model_validate_json, fields)) if fields else None
+    return (
+        parse_access_policy(validate(AccessPolicySpec.model_validate_json, fields))
+        if fields
+        else None
+    )
 
 
 def parse_access_policy(spec: AccessPolicySpec) -> AccessPolicy | None:

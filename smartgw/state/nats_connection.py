@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from smartgw.base.settings.core import Settings
 from smartgw.base.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw.state.problems import BUCKET_LOST, NATS_DOWN
-from smartgw_hosts.bus.client import NatsClient
+from smartgw_hosts.nats_client.client import NatsClient
 
 _RECOVERY_SECONDS = 15.0
 
@@ -48,7 +48,10 @@ def bucket_findings(nats: NatsClient, findings: Iterable[Finding]) -> Iterable[F
     """Filter a bucket's findings, hiding those caused by a current or recent NATS outage."""
     if not nats.connected:
         return ()
-    if nats.reconnected_at is not None and time.monotonic() - nats.reconnected_at < _RECOVERY_SECONDS:
+    if (
+        nats.reconnected_at is not None
+        and time.monotonic() - nats.reconnected_at < _RECOVERY_SECONDS
+    ):
         # NATS itself has confirmed that the bucket is gone, so waiting would only hide the loss.
         return (finding for finding in findings if finding.type is BUCKET_LOST)
     return findings

@@ -11,7 +11,13 @@ from smartgw.base.errors import Reason, pluralize
 from smartgw.proxy.limits.shared_counters import CHECK_FAILED, SharedCounters
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
-from smartgw.proxy.plugins.plugin import PluginOperation, Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.proxy.plugins.plugin import (
+    Outcome,
+    Plugin,
+    PluginOperation,
+    PluginRefusal,
+    PluginSettings,
+)
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
@@ -111,7 +117,9 @@ class PluginLimits:
                 if wait:
                     return -(-wait // SECOND)
             check = f"{store.prefix}{' '.join(key)}", charge.requests, span.length, 1, 0
-            if store.submit((check,), self._on_reply, (exchange, charge, key, callback), exchange.tenant):
+            if store.submit(
+                (check,), self._on_reply, (exchange, charge, key, callback), exchange.tenant
+            ):
                 return None
         return -(-table.find(key, now).charge(now, 1, charge.requests, span) // SECOND)
 
@@ -138,7 +146,9 @@ class PluginLimits:
 
     def _clean_up(self) -> None:
         self._tables.evict_idle(_now())
-        self._timer = asyncio.get_running_loop().call_later(_CLEANUP_INTERVAL_SECONDS, self._clean_up)
+        self._timer = asyncio.get_running_loop().call_later(
+            _CLEANUP_INTERVAL_SECONDS, self._clean_up
+        )
 
 
 def _now() -> int:

@@ -43,7 +43,7 @@ def root_certificate(folder: Path) -> Path:
 def write_certificates(folder: Path) -> None:
     """Issue a wildcard certificate for the apps, creating the CA if no valid CA exists."""
     # Imported lazily, because only this function needs them.
-    from smartgw_certs.local import new_local_ca, load_local_ca
+    from smartgw_certs.local import load_local_ca, new_local_ca
 
     now = time.time()
     root, key = root_certificate(folder), folder / "ca.key"

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import nkeys
 from nats.protocol.command import hpub_cmd, pub_cmd
 
-from smartgw_hosts.bus.connection import NatsAddress, NatsConnection
-from smartgw_hosts.bus.queue import NatsQueue, Delivery, QueuedSubscription, Handler
+from smartgw_hosts.nats_client.connection import NatsAddress, NatsConnection
+from smartgw_hosts.nats_client.queue import Delivery, Handler, NatsQueue, QueuedSubscription
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
 
@@ -44,7 +44,9 @@ def dial_order(
     for server in servers:
         unique.setdefault(str(server), server)
     cutoff = now - AVOID_SECONDS
-    return sorted(unique.values(), key=lambda candidate: max(cutoff, failed_at.get(str(candidate), cutoff)))
+    return sorted(
+        unique.values(), key=lambda candidate: max(cutoff, failed_at.get(str(candidate), cutoff))
+    )
 
 
 def _discard_result(task: asyncio.Task[NatsConnection | None]) -> None:
@@ -174,15 +176,23 @@ class NatsClient:
         return self._connection is not None and self._connection.alive
 
     def subscribe(
-        self, subject: str, handler: Callable[[str, bytes], None], *, limit: int = MAX_QUEUED_MESSAGES
+        self,
+        subject: str,
+        handler: Callable[[str, bytes], None],
+        *,
+        limit: int = MAX_QUEUED_MESSAGES,
     ) -> None:
         """Call `handler(subject, payload)` for each message. Call this before `start`.
 
         At most `limit` messages are queued. Further ones are dropped and counted.
         """
-        self.subscribe_raw(subject, lambda delivery: handler(delivery.subject, delivery.payload), limit)
+        self.subscribe_raw(
+            subject, lambda delivery: handler(delivery.subject, delivery.payload), limit
+        )
 
-    def subscribe_raw(self, subject: str, handler: Handler, limit: int = MAX_QUEUED_MESSAGES) -> None:
+    def subscribe_raw(
+        self, subject: str, handler: Handler, limit: int = MAX_QUEUED_MESSAGES
+    ) -> None:
         """Like `subscribe`, but the handler receives a `Delivery` and may return a `Job`."""
         assert self._task is None, "subscribe before start()"
         self.queue.subscriptions[subject] = QueuedSubscription(handler, limit)
@@ -393,7 +403,9 @@ class NatsClient:
         reason = self._describe(error)
         self.last_error = f"{address}: {reason}"
         self._record_failure(address)
-        if self._dial_errors.get(str(address)) != reason:  # log when the error changes, not on every retry
+        if (
+            self._dial_errors.get(str(address)) != reason
+        ):  # log when the error changes, not on every retry
             self._dial_errors[str(address)] = reason
             text = f"nats: cannot connect to {address}: {reason}; retrying"
             if not self._pinned:

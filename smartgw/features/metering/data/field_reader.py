@@ -42,13 +42,13 @@ class JsonFieldReader:
     """
 
     __slots__ = (
+        "_captured",
         "_depth",
         "_escaped",
         "_expects",
-        "_parent_paths",
-        "_captured",
-        "_path",
         "_in_string",
+        "_parent_paths",
+        "_path",
         "_scalar",
         "_size",
         "_wanted",
@@ -59,7 +59,9 @@ class JsonFieldReader:
         """`wanted` holds the paths of the fields to capture, which may be nested."""
         self.found: dict[Path, bytes] = {}
         self._wanted = wanted
-        self._parent_paths = frozenset([path[:size] for path in wanted for size in range(1, len(path))])
+        self._parent_paths = frozenset(
+            [path[:size] for path in wanted for size in range(1, len(path))]
+        )
         self._expects = _START
         self._path: list[bytes] = []
         # Nesting depth within the current name or value.

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.settings.core import Settings
-from smartgw.base.vault import DecryptionError, Encryptor
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import ACCOUNT, decode, encode, root_key
@@ -19,7 +19,7 @@ from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.domains.names import SPECIAL_USE
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import Account, ExternalAccount, OrderFailed, new_account_key
-from smartgw_certs.local import LocalCa, new_local_ca, load_local_ca
+from smartgw_certs.local import LocalCa, load_local_ca, new_local_ca
 
 LOCAL: Final = "local"
 PUBLIC_CAS: Final = {"letsencrypt": "https://acme-v02.api.letsencrypt.org/directory"}
@@ -72,7 +72,10 @@ class CaAccounts:
             acme = self._settings().section(AcmeConfig)
             configured = (binding for binding in acme.external_accounts if binding.directory == ca)
             external = next(
-                (ExternalAccount(binding.key_id, binding.key_file.read_text().strip()) for binding in configured),
+                (
+                    ExternalAccount(binding.key_id, binding.key_file.read_text().strip())
+                    for binding in configured
+                ),
                 None,
             )
             account = Account(
@@ -100,9 +103,7 @@ class CaAccounts:
                 await in_thread(account.ensure_registered)
                 break
             except (OrderFailed, StateUnavailable, DecryptionError) as error:
-                _log.info(
-                    "certificates: cannot register an account with %s yet: %s", ca, error
-                )
+                _log.info("certificates: cannot register an account with %s yet: %s", ca, error)
                 await asyncio.sleep(_REGISTER_RETRY_SECONDS)
         while account.contact is not None:
             try:
@@ -138,7 +139,9 @@ class CaAccounts:
             entry = self._bucket.records.get(root_key(domain))
             if entry is not None and entry.value is not None:
                 with contextlib.suppress(DecryptionError):
-                    local_ca = _load_checked_ca(domain, *self._decrypt(root_key(domain), entry.value))
+                    local_ca = _load_checked_ca(
+                        domain, *self._decrypt(root_key(domain), entry.value)
+                    )
                     roots[domain] = local_ca.root.decode()
         return roots
 

@@ -14,11 +14,11 @@ from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.messages import (
-    HostMessageRefused,
     Description,
+    HostMessageRefused,
     Message,
-    RejectionReason,
     MessageKind,
+    RejectionReason,
 )
 from smartgw_hosts.protocol.strict_json import parse_object
 

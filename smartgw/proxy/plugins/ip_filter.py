@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings, PluginRefusal
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.networks import Networks
 from smartgw.routing.rules.routed import Routed
 

@@ -48,7 +48,11 @@ class CertificateIndex:
     def remove(self, certificate: Certificate) -> None:
         """Remove a certificate if it is in the index."""
         for name in certificate.names:
-            remaining = tuple(candidate for candidate in self._by_name.pop(name, ()) if candidate is not certificate)
+            remaining = tuple(
+                candidate
+                for candidate in self._by_name.pop(name, ())
+                if candidate is not certificate
+            )
             if remaining:
                 self._by_name[name] = remaining
 

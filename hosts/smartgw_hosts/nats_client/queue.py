@@ -94,13 +94,18 @@ class NatsQueue:
     """
 
     def __init__(
-        self, counters: dict[str, int], log: RateLimitedLogger, before_batch: Callable[[], None] | None
+        self,
+        counters: dict[str, int],
+        log: RateLimitedLogger,
+        before_batch: Callable[[], None] | None,
     ) -> None:
         self._before_batch = before_batch
         self.subscriptions: dict[str, QueuedSubscription] = {}
         self._counters = counters
         self._log = log
-        self._waiting: deque[tuple[QueuedSubscription, Delivery, float] | asyncio.Future[None]] = deque()
+        self._waiting: deque[tuple[QueuedSubscription, Delivery, float] | asyncio.Future[None]] = (
+            deque()
+        )
         self._bytes = 0
         self._jobs: deque[_PendingJob] = deque()
         self._unsubmitted: list[_PendingJob] = []  # not yet submitted to the worker thread
@@ -151,7 +156,10 @@ class NatsQueue:
         first = self._waiting[0] if self._waiting else None
         if isinstance(first, tuple) and now - first[2] > BACKLOG_AGE_SECONDS:
             return True
-        return any(2 * subscription.queued > subscription.limit for subscription in self.subscriptions.values())
+        return any(
+            2 * subscription.queued > subscription.limit
+            for subscription in self.subscriptions.values()
+        )
 
     # --- batch processing
 
@@ -165,12 +173,19 @@ class NatsQueue:
         if self._before_batch is not None:
             self._run(self._before_batch)
         started_at = now = time.monotonic()
-        budget, batch, pause, job_timeout = ITERATION_SECONDS, BATCH_SECONDS, PAUSE_SECONDS, JOB_WAIT_TIMEOUT
+        budget, batch, pause, job_timeout = (
+            ITERATION_SECONDS,
+            BATCH_SECONDS,
+            PAUSE_SECONDS,
+            JOB_WAIT_TIMEOUT,
+        )
         if self.hurry:
             budget, batch, pause, job_timeout = HURRY_ITERATION_SECONDS, float("inf"), 0.0, 0.0
         elif self.is_backlogged(now):
             budget, batch = BACKLOG_ITERATION_SECONDS, BACKLOG_BATCH_SECONDS
-        while now < started_at + budget and (self._finish_next(now - job_timeout) or self._start_next(now)):
+        while now < started_at + budget and (
+            self._finish_next(now - job_timeout) or self._start_next(now)
+        ):
             now = time.monotonic()
         self._spent += now - started_at
         loop = asyncio.get_running_loop()

@@ -14,7 +14,7 @@ from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tunnel.opening import parse_keys
+from smartgw_hosts.tunnel.handshake import parse_keys
 
 PATH: Final = b"/.well-known/smartgw/places"
 """The path of the PUT request that lists the replicas."""
@@ -50,7 +50,9 @@ def read_replicas(data: bytes) -> dict[str, str | None]:
         url = entry.get("url")
         if url is not None and not isinstance(url, str):
             raise ValueError("url: must be a string")
-        result[check_id("place", entry.get("id"))] = None if url is None else str(parse_address(url))
+        result[check_id("place", entry.get("id"))] = (
+            None if url is None else str(parse_address(url))
+        )
     return result
 
 
@@ -122,7 +124,11 @@ class TunnelPlan:
 
         `search` is the result of `read_search`.
         """
-        known = {replica for record_replicas in self._replica_lists.values() for replica in record_replicas}
+        known = {
+            replica
+            for record_replicas in self._replica_lists.values()
+            for replica in record_replicas
+        }
         self._replica_lists[sender] = replicas
         self._common_failed = False
         self._remember(url for url in (*replicas.values(), *(search or ())) if url is not None)
@@ -130,7 +136,13 @@ class TunnelPlan:
             self._incomplete.discard(sender)
         else:
             self._incomplete.add(sender)
-        count = len({replica for record_replicas in self._replica_lists.values() for replica in record_replicas})
+        count = len(
+            {
+                replica
+                for record_replicas in self._replica_lists.values()
+                for replica in record_replicas
+            }
+        )
         self.expected = max(self.expected, count) if self.searching else count
         for target in self._targets.values():
             target.failures = 0
@@ -182,8 +194,12 @@ class TunnelPlan:
 
     def record_reached(self, replica: str) -> None:
         """Record that a dial to the configured URLs reached this replica."""
-        self._missed = {entry: self._missed.get(entry, 0) + 1 for entry in self.missing() if entry != replica}
-        self.unreached = frozenset(entry for entry, count in self._missed.items() if count >= MAX_MISSED_DIALS)
+        self._missed = {
+            entry: self._missed.get(entry, 0) + 1 for entry in self.missing() if entry != replica
+        }
+        self.unreached = frozenset(
+            entry for entry, count in self._missed.items() if count >= MAX_MISSED_DIALS
+        )
 
     def dialed(self, target: str | None, now: float, spread: float, *, useful: bool) -> None:
         """Record a dial that reached a gateway. `useful` is true if it opened a tunnel."""
@@ -194,7 +210,9 @@ class TunnelPlan:
             entry.due = now
         elif entry.idle <= MAX_MISSED_DIALS:
             # A worker briefly stops accepting after it answers, so every other dial is immediate.
-            pause = _REDIAL_PAUSE * (entry.idle % 2 == 0) if any(self._replica_lists.values()) else 1.0
+            pause = (
+                _REDIAL_PAUSE * (entry.idle % 2 == 0) if any(self._replica_lists.values()) else 1.0
+            )
             entry.due = now + spread * pause
         else:
             entry.due = now + spread * self._backoff(entry.idle - MAX_MISSED_DIALS)
@@ -243,7 +261,11 @@ class TunnelPlan:
 
     def missing(self) -> dict[str, str | None]:
         """Return the known replicas that need more tunnels."""
-        known = {replica: url for replicas in self._replica_lists.values() for replica, url in replicas.items()}
+        known = {
+            replica: url
+            for replicas in self._replica_lists.values()
+            for replica, url in replicas.items()
+        }
         return {replica: url for replica, url in known.items() if not self.has_enough(replica)}
 
     def start(self, now: float) -> list[str | None]:
@@ -259,13 +281,17 @@ class TunnelPlan:
 
     def pause(self, now: float) -> float | None:
         """Return the seconds until the next dial is due, or None if none is scheduled."""
-        due = [entry.due for target in self._needed() if not (entry := self._target(target)).dialing]
+        due = [
+            entry.due for target in self._needed() if not (entry := self._target(target)).dialing
+        ]
         return max(0.0, min(due) - now) if due else None
 
     def _retire_urls(self, now: float) -> None:
         """Retire the URLs that complete lists omit, and forget those that retired long ago."""
         complete = any(self._replica_lists.values()) and not self.searching
-        listed_urls = {url for replicas in self._replica_lists.values() for url in replicas.values()}
+        listed_urls = {
+            url for replicas in self._replica_lists.values() for url in replicas.values()
+        }
         for url, retired_at in list(self._retired_at.items()):
             if retired_at is None:
                 if complete and url not in listed_urls:
@@ -288,7 +314,9 @@ class TunnelPlan:
             connected = {replicas.get(sender) for sender, replicas in self._replica_lists.items()}
             needed.add(None)
             needed.update(self._retired_at.keys() - connected)
-        for target in [entry for entry in self._targets if entry is not None and entry not in needed]:
+        for target in [
+            entry for entry in self._targets if entry is not None and entry not in needed
+        ]:
             if not self._targets[target].dialing:
                 del self._targets[target]
         return needed

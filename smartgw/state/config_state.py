@@ -153,7 +153,9 @@ class _ChecksumCache:
             keys = (key for key in records.changed_keys(before) if kind_at(key).versioned)
             while batch := [*islice(keys, self._BATCH_SIZE)]:
                 entries = ((key, records.get(key)) for key in batch)
-                checksums = checksums.with_changes({key: bundle_value(entry) for key, entry in entries})
+                checksums = checksums.with_changes(
+                    {key: bundle_value(entry) for key, entry in entries}
+                )
             self._last = records, checksums
         return checksums
 
@@ -198,7 +200,9 @@ class ConfigState:
         """Return the state with a change applied, and the diff. The generation is unchanged."""
         draft, revision = Draft(self), self.revision + 1
         for key, record in change.items():
-            draft.set_entry(key, None if record is None else provisional_entry(key, record, revision))
+            draft.set_entry(
+                key, None if record is None else provisional_entry(key, record, revision)
+            )
         return draft.build(self.revision, self.bucket)
 
     def record(self, key: str) -> Record | None:
@@ -361,7 +365,12 @@ class Draft:
         if old is not None and old.revision == revision and old.time == entry.time:
             return False
         if old is not None and not first_in_new_bucket and revision <= old.revision:
-            if full_sync is not None and from_sync and not full_sync.replace and old.revision <= full_sync.floor:
+            if (
+                full_sync is not None
+                and from_sync
+                and not full_sync.replace
+                and old.revision <= full_sync.floor
+            ):
                 full_sync.rewound = True
             return False
         self._put(key, old, None if entry.value is None else _decode_entry(entry))
@@ -513,7 +522,9 @@ def _decode_entry(entry: KeyValueEntry) -> Entry:
     try:
         record = decode(entry.key, entry.value)
     except UnreadableRecord as error:
-        return Skipped(entry.value, str(error), error.newer, entry.revision, entry.time, digest_part)
+        return Skipped(
+            entry.value, str(error), error.newer, entry.revision, entry.time, digest_part
+        )
     return Stored(record, entry.revision, entry.time, digest_part)
 
 
