@@ -79,7 +79,7 @@ def evaluate_readiness(
         missing += without_table
     missing += undecided
     if not known and not connected:
-        missing.append("bus: not connected")
+        missing.append("nats: not connected")
     if not serving:
         missing.append("workers: no worker is serving")
     degraded = tuple(f"{problem.id}: {problem.message}" for problem in problems)

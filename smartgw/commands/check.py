@@ -196,7 +196,7 @@ def _summary(settings: "Settings", hosts: int) -> Iterator[str]:
         if split_host_port(address)[0] in ANY_ADDRESS:
             text = f"listen.private is on every address: any client of {address} is trusted"
             yield from _labeled_lines("WARNING", [text])
-    yield from _labeled_lines("bus", settings.nats.servers)
+    yield from _labeled_lines("nats", settings.nats.servers)
     if settings.redis.servers:
         yield from _labeled_lines("store", map(_without_credentials, settings.redis.servers))
     if settings.section(AcmeConfig).directories:

@@ -31,7 +31,7 @@ from smartgw.routing.rules.routed import DeployedCall, Routed
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
-from smartgw_hosts.http.heads import Bounds, MessageRefused, parse_request
+from smartgw_hosts.http.heads import HeadLimits, MessageRefused, parse_request
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.challenge import Proof
 
@@ -75,7 +75,7 @@ class Explanation:
         self._recorder = Recorder()
         self._result = self._recorder.result
 
-    async def build(self, client: Downstream, bounds: Bounds, timeout: float) -> dict[str, Any]:
+    async def build(self, client: Downstream, bounds: HeadLimits, timeout: float) -> dict[str, Any]:
         """Return the explanation as JSON values.
 
         Args:

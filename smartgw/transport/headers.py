@@ -20,8 +20,8 @@ from smartgw_hosts.http.heads import (
     DROP,
     MARK,
     PASS,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     RequestHead,
     ResponseHead,
     is_valid_line,
@@ -320,13 +320,13 @@ def forward_head(
     return b"\r\n".join(lines)
 
 
-def bounds_for_peers(bounds: Bounds) -> Bounds:
+def bounds_for_peers(bounds: HeadLimits) -> HeadLimits:
     """Return the size limits for heads between gateways.
 
     They are larger than for clients and hosts, because a gateway adds headers (contract 4.2) and a
     route may lengthen the path.
     """
-    return Bounds(
+    return HeadLimits(
         bounds.head + _MAX_ADDED_BYTES,
         bounds.fields + _MAX_ADDED_HEADERS,
         bounds.field_line,
@@ -334,7 +334,7 @@ def bounds_for_peers(bounds: Bounds) -> Bounds:
     )
 
 
-def parse_forward(head: bytes, names: HeaderClassifier, bounds: Bounds) -> RequestHead:
+def parse_forward(head: bytes, names: HeaderClassifier, bounds: HeadLimits) -> RequestHead:
     """Parse a request head from a peer gateway, like `parse_request`.
 
     The headers that `forward_head` put first are extracted separately. The result always has a
@@ -360,7 +360,7 @@ def parse_forward(head: bytes, names: HeaderClassifier, bounds: Bounds) -> Reque
 
 
 def parse_peer_response(
-    head: bytes, names: HeaderClassifier, bounds: Bounds, request_method: bytes
+    head: bytes, names: HeaderClassifier, bounds: HeadLimits, request_method: bytes
 ) -> ResponseHead:
     """Parse the response head of a peer gateway, like `parse_response`.
 

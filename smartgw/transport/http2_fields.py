@@ -12,8 +12,8 @@ from ngh2 import NeverIndexedHeader
 from smartgw.transport.headers import add_framing, websocket_accept
 from smartgw_hosts.http.heads import (
     HTTP_2,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -64,7 +64,7 @@ _STATUS: Final[dict[int, Any]] = {code: (b":status", b"%d" % code) for code in r
 
 
 def read_request(
-    fields: Fields, done: bool, names: HeaderClassifier, bounds: Bounds
+    fields: Fields, done: bool, names: HeaderClassifier, bounds: HeadLimits
 ) -> RequestHead:
     """Return the head of a request. A WebSocket request (RFC 8441) becomes an HTTP/1.1 upgrade.
 
@@ -211,7 +211,7 @@ def as_upgrade_response(fields: Fields, request: RequestHead, protocol: bytes) -
 
 
 def read_response(
-    fields: Fields, done: bool, names: HeaderClassifier, bounds: Bounds, request_method: bytes
+    fields: Fields, done: bool, names: HeaderClassifier, bounds: HeadLimits, request_method: bytes
 ) -> ResponseHead:
     """Return the head of a host's response. `done`: there is no body.
 

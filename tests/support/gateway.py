@@ -518,7 +518,9 @@ class Cluster:
         self.write_enrollment()
         marker = f"list-{self._lists}.{BASE_DOMAIN}"
         for gateway in (problem for problem in self.gateways if not problem.needs_proxy_header):
-            wait_until(partial(_has_app, gateway, marker), description="the enrollments to be applied")
+            wait_until(
+                partial(_has_app, gateway, marker), description="the enrollments to be applied"
+            )
 
     def gateway(self, changes: Config | None = None) -> Gateway:
         """Start another gateway in this cluster and wait until it is ready."""

@@ -262,8 +262,9 @@ def regenerate_page(page: str, text: str) -> str:
             raise ValueError(f"{page}: no marker for section {name}")
         generated = f"{make()}\n"
         text = section_pattern.sub(
-            lambda found, generated=generated: found[1] + generated + found[2], text
-        )  # type: ignore[misc]
+            lambda found, generated=generated: found[1] + generated + found[2],  # type: ignore[misc]
+            text,
+        )
     return text
 
 

@@ -21,7 +21,7 @@ from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, Fo
 from smartgw.transport.exchange import Downstream, Exchange
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.pool import Pools
-from smartgw_hosts.http.heads import Bounds, parse_request
+from smartgw_hosts.http.heads import HeadLimits, parse_request
 from tests.support.cases.models import SETTINGS, Client, IdleHost
 from tests.support.gateway import identity_of
 
@@ -62,7 +62,7 @@ class InProcessProxy:
         loop = asyncio.get_running_loop()
         self.settings = Settings.model_validate(SETTINGS | settings)
         counters = Counters()
-        pools = Pools(self.settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda _: None)
+        pools = Pools(self.settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda _: None)
         self.proxy = Proxy(self.settings, pools, counters, None)
         Metering(self.proxy, self.settings, random_key=bytes(32))
         self.authenticator = self.proxy.filters.callers
@@ -114,7 +114,7 @@ class InProcessProxy:
         address.private = inside
         lines = [f"{request} HTTP/1.1", f"Host: {app_id}.apps.example"]
         lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
-        head = parse_request("\r\n".join(lines).encode(), self.proxy.request_names, Bounds())
+        head = parse_request("\r\n".join(lines).encode(), self.proxy.request_names, HeadLimits())
         now = asyncio.get_running_loop().time()
         exchange = Exchange(cast("Downstream", Client(address)), head, now, 30.0)
         exchange.request_done = True

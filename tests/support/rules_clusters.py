@@ -62,7 +62,9 @@ class Ruled(Federation):
             return found is not None and found["name"] == mark
 
         for gateway in self.gateways.values():
-            wait_until(lambda gateway=gateway: follows(gateway), description="the rules to be applied")  # type: ignore[misc]
+            wait_until(
+                lambda gateway=gateway: follows(gateway), description="the rules to be applied"
+            )  # type: ignore[misc]
 
     def sent_to(self, upstream: dict[str, Any], **route: object) -> str:
         """Create an app that sends all requests to this upstream, and return its hostname."""

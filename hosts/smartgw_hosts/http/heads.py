@@ -21,7 +21,7 @@ from smartgw_hosts.http.syntax import (
     split_target,
     status_line,
 )
-from smartgw_hosts.http.syntax import HeadLimits as Bounds
+from smartgw_hosts.http.syntax import HeadLimits as HeadLimits
 from smartgw_hosts.http.syntax import MessageRefused as MessageRefused
 from smartgw_hosts.http.syntax import is_token as is_token
 
@@ -108,7 +108,7 @@ class HeaderClassifier:
         self.lines: dict[bytes, int] = {}
         self._sections: dict[bytes, tuple[RequestHead, int]] = {}
         self._responses: dict[bytes, ResponseHead | None] = {}
-        self._bounds: Bounds | None = None
+        self._bounds: HeadLimits | None = None
         self._classify = classify
         self._max_entries = max_entries
 
@@ -174,7 +174,7 @@ class HeaderClassifier:
             other_count = fields.count(b"\r\n") + int(bool(fields)) - int(with_host)
             self._sections[fields] = head.copy(b"", b"", authority, lines), other_count
 
-    def cached_response(self, head: bytes, bounds: Bounds) -> "ResponseHead | None":
+    def cached_response(self, head: bytes, bounds: HeadLimits) -> "ResponseHead | None":
         """Return the cached result for this response head, or None.
 
         Hosts often repeat entire heads, because usually only the Date header changes, once per
@@ -331,7 +331,7 @@ def only_extends_line(buffered: bytes, data: bytes) -> bool:
     return buffered[-1:] not in (b"", b"\r") and not data.translate(None, LINE_BYTES)
 
 
-def check_partial(data: bytes, bounds: Bounds) -> None:
+def check_partial(data: bytes, bounds: HeadLimits) -> None:
     """Reject an incomplete request head that can no longer become valid.
 
     A client that sends bare LFs or another protocol then gets an immediate response instead of a
@@ -354,7 +354,7 @@ def check_partial(data: bytes, bounds: Bounds) -> None:
         split_target(method, target)
 
 
-def parse_request(head: bytes, names: HeaderClassifier, bounds: Bounds) -> RequestHead:
+def parse_request(head: bytes, names: HeaderClassifier, bounds: HeadLimits) -> RequestHead:
     """Parse a request head.
 
     Args:
@@ -368,7 +368,7 @@ def parse_request(head: bytes, names: HeaderClassifier, bounds: Bounds) -> Reque
 
 
 def parse_parts(
-    first: bytes, fields: bytes, names: HeaderClassifier, bounds: Bounds
+    first: bytes, fields: bytes, names: HeaderClassifier, bounds: HeadLimits
 ) -> RequestHead:
     """Like `parse_request`, but with the request line and header lines passed separately."""
     header_section, host_line = None, None
@@ -500,7 +500,7 @@ def parse_repeated(
     host: bytes | None,
     fields: bytes,
     names: HeaderClassifier,
-    bounds: Bounds,
+    bounds: HeadLimits,
 ) -> RequestHead | None:
     """Return the head of an HTTP/1.1 request whose headers have been parsed before.
 
@@ -530,7 +530,7 @@ def parse_repeated(
 
 
 def parse_response(
-    head: bytes, names: HeaderClassifier, bounds: Bounds, request_method: bytes
+    head: bytes, names: HeaderClassifier, bounds: HeadLimits, request_method: bytes
 ) -> ResponseHead:
     """Parse a response head. The request's method decides whether there is a body (RFC 9112 6.3).
 
@@ -558,7 +558,7 @@ def parse_response(
 
 
 def _parse_response(
-    head: bytes, names: HeaderClassifier, bounds: Bounds, request_method: bytes
+    head: bytes, names: HeaderClassifier, bounds: HeadLimits, request_method: bytes
 ) -> ResponseHead:
     lines = head.split(b"\r\n")
     _check_line(lines[0])
@@ -665,7 +665,7 @@ def _check_line(line: bytes) -> None:
         raise MessageRefused(400, "a line contains a control character or does not end with CRLF")
 
 
-def _check_size(size: int, lines: list[bytes], bounds: Bounds) -> None:
+def _check_size(size: int, lines: list[bytes], bounds: HeadLimits) -> None:
     if len(lines) > bounds.fields:
         raise MessageRefused(431, f"more than {bounds.fields} headers")
     if size > bounds.field_line:

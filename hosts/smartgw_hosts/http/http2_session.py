@@ -27,7 +27,7 @@ from ngh2.events import (
     WindowUpdated,
 )
 
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.registry.token_bucket import TokenBucket
 
@@ -105,7 +105,7 @@ class Http2Session(asyncio.Protocol):
         role: ngh2.Role,
         flush_queue: FlushQueue,
         loop: asyncio.AbstractEventLoop,
-        bounds: Bounds,
+        bounds: HeadLimits,
         settings: Mapping[ngh2.Setting, int],
         window: int,
         *,
@@ -415,7 +415,7 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
         self,
         flush_queue: FlushQueue,
         loop: asyncio.AbstractEventLoop,
-        bounds: Bounds,
+        bounds: HeadLimits,
         streams: int,
         windows: tuple[int, int],
         *,
@@ -537,7 +537,7 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         self,
         flush_queue: FlushQueue,
         loop: asyncio.AbstractEventLoop,
-        bounds: Bounds,
+        bounds: HeadLimits,
         streams: int,
         window: int,
         *,

@@ -15,8 +15,8 @@ from smartgw_hosts.http.heads import (
     CHUNKED,
     PASS,
     UNTIL_CLOSE,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     ResponseHead,
     parse_response,
@@ -38,7 +38,7 @@ TIMEOUT: Final = 2.0
 
 _REASON: Final = re.compile(r"[a-z_]{1,40}")
 _AGE: Final = CAPTURED
-_BOUNDS: Final = Bounds(head=16_384)
+_BOUNDS: Final = HeadLimits(head=16_384)
 _NAMES: Final = HeaderClassifier(lambda name: _AGE if name == b"age" else PASS)
 
 

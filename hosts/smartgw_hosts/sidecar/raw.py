@@ -8,7 +8,7 @@ import asyncio
 import time
 from typing import Final, Literal, NamedTuple
 
-from smartgw_hosts.http.heads import Bounds, MessageRefused, RequestHead, parse_request
+from smartgw_hosts.http.heads import HeadLimits, MessageRefused, RequestHead, parse_request
 from smartgw_hosts.http.relay import join, reset
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar.http import (
@@ -22,7 +22,7 @@ from smartgw_hosts.sidecar.replies import answer_challenge, error_headers, local
 from smartgw_hosts.sidecar.upstream import BUFFER_BYTES, SIDECAR_HEADERS
 
 _CHALLENGE_REQUEST_LINE: Final = b"POST " + challenge.PATH + b" HTTP/1.1\r\n"
-_BOUNDS: Final = Bounds(head=8_192)
+_BOUNDS: Final = HeadLimits(head=8_192)
 
 
 class InitialChallenge(NamedTuple):

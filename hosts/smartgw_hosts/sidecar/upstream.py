@@ -26,8 +26,8 @@ from smartgw_hosts.http.heads import (
     HTTP_11,
     PASS,
     UNTIL_CLOSE,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -175,7 +175,7 @@ BUFFER_BYTES: Final = 65_536
 
 _EVENT_STREAM: Final = re.compile(rb"\r\ncontent-type:[ \t]*text/event-stream", re.IGNORECASE)
 
-BOUNDS: Final = Bounds(head=65_536, fields=200, field_line=32_768, target=16_384)
+BOUNDS: Final = HeadLimits(head=65_536, fields=200, field_line=32_768, target=16_384)
 """Twice the gateway's limits, because the gateway adds its own headers to each request."""
 
 UNTRUSTED_CERTIFICATE_FIX: Final = (

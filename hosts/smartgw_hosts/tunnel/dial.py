@@ -10,8 +10,8 @@ from urllib.parse import unquote, urlsplit
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.http.heads import (
     PASS,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     ResponseHead,
     parse_response,
@@ -32,7 +32,7 @@ from smartgw_hosts.tunnel.handshake import (
 from smartgw_hosts.tunnel.headers import header_pairs
 from smartgw_hosts.tunnel.pins import PinnedKeys
 
-_BOUNDS: Final = Bounds(head=16_384)
+_BOUNDS: Final = HeadLimits(head=16_384)
 _MAX_BODY_BYTES: Final = 65_536
 _NAMES: Final = HeaderClassifier(lambda _: PASS)
 _APP_URL: Final = re.compile(rb"https?://[\w.:-]{1,260}/")

@@ -152,10 +152,10 @@ class _Check:
             if "authorization violation" in agent.nats.last_error.lower():
                 remedy = _authorization_fix(args.nats_nkey)
             yield CheckResult(
-                "bus", agent.nats.last_error or f"{servers} is not responding", remedy
+                "nats", agent.nats.last_error or f"{servers} is not responding", remedy
             )
             return
-        yield CheckResult("bus", f"connected: {servers}")
+        yield CheckResult("nats", f"connected: {servers}")
         yield await self._check_announcement(agent)
         await _wait_until(lambda: agent.responder.signed_at is not None, FIRST_CHALLENGE_SECONDS)
         if agent.responder.signed_at is not None:

@@ -22,8 +22,7 @@ from smartgw.control.api.responses import (
     Handler,
 )
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.proxy.limits.budgets import METERED_PATHS, Budget, Charged, Refused
-from smartgw.proxy.limits.budgets import BudgetBalance as OfBudget
+from smartgw.proxy.limits.budgets import METERED_PATHS, Budget, BudgetBalance, Charged, Refused
 from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
@@ -213,7 +212,7 @@ class Metering:
             raise refused
         request[CHARGED] = True
 
-    def _limit_headers(self, balances: Sequence[OfBudget]) -> ApiRateLimitHeaders:
+    def _limit_headers(self, balances: Sequence[BudgetBalance]) -> ApiRateLimitHeaders:
         window = math.ceil(self._rates().window)
         headers: dict[str, str] = {}
         policies, remaining = [], []

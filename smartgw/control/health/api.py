@@ -69,7 +69,7 @@ class Ready(Model):
     """Whether the gateway is ready for traffic."""
 
     ready: bool
-    missing: list[str] = Field(examples=[["bus: not connected"]])
+    missing: list[str] = Field(examples=[["nats: not connected"]])
     degraded: list[str] = Field(examples=[[]])
     state: StateDigest | None = Field(
         default=None,

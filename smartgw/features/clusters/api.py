@@ -7,14 +7,7 @@ from typing import Literal
 from aiohttp import web
 from pydantic import Field
 
-from smartgw.control.api.models import DEFAULT_PAGE as DEFAULT_PAGE
-from smartgw.control.api.models import Error
-from smartgw.control.api.models import Id as Id
-from smartgw.control.api.models import Model as Model
-from smartgw.control.api.models import Page as Page
-from smartgw.control.api.models import PageSize as PageSize
-from smartgw.control.api.models import Time as Time
-from smartgw.control.api.models import parse_unix_time as unix_of
+from smartgw.control.api.models import Error, Id, Model
 from smartgw.control.api.operations import (
     Access,
     Call,

@@ -10,8 +10,7 @@ from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE
-from smartgw_hosts.protocol.messages import RejectionReason as Refusal
+from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE, RejectionReason
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings
 from smartgw_hosts.resolver import CachingResolver
@@ -127,10 +126,10 @@ class KnownHosts:
 # Reasons for which all connections to an unhealthy host are closed (contract 1.4).
 _UNTRUSTED = frozenset(
     (
-        Refusal.NOT_ENROLLED,
-        Refusal.EXPIRED_ENROLLMENT,
-        Refusal.WRONG_CLUSTER,
-        Refusal.KEY_CHANGED,
+        RejectionReason.NOT_ENROLLED,
+        RejectionReason.EXPIRED_ENROLLMENT,
+        RejectionReason.WRONG_CLUSTER,
+        RejectionReason.KEY_CHANGED,
     )
 )
 

@@ -39,7 +39,7 @@ from smartgw.transport.upstream.dialer import UNIX
 from smartgw.transport.upstream.peer_addresses import GatewayResolver
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import HostPool, Pools, probe_after
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.tunnel.handshake import REPLICA_ID_BYTES
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class ClientListeners:
         sockets: Sequence[ListeningSocket],
         proxy: Proxy,
         deadlines: DeadlineChecker,
-        bounds: Bounds,
+        bounds: HeadLimits,
     ) -> None:
         self.server = Listener(settings, proxy, asyncio.get_running_loop(), deadlines, bounds)
         self.identity = load_cluster_identity(settings)
@@ -215,7 +215,7 @@ class LocalDataPlane:
         self.extensions: list[Extension] = []
         self.counters = Counters()
         self.log = AccessLog(settings.log.access)
-        self.bounds = Bounds()
+        self.bounds = HeadLimits()
         self._deadlines = DeadlineChecker(loop, _shortest_timeout(settings))
         self.pools: Pools = Pools(
             settings,

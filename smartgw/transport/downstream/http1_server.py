@@ -9,7 +9,7 @@ from http import HTTPStatus
 from typing import Final, cast
 
 from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
-from smartgw.transport import scheduling as turns
+from smartgw.transport import scheduling
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -209,7 +209,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 if start < 0 or self._closing:
                     return
                 parsed += 1
-                if parsed == turns.MAX_REQUESTS and start < len(data):
+                if parsed == scheduling.MAX_REQUESTS and start < len(data):
                     # Let other connections run before the remaining pipelined requests.
                     self._pause()
                     self._listener.loop.call_soon(self._process_next)
@@ -312,7 +312,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Buffer the part of the body that arrived with the head. Return the index after it."""
         if self._body is not None:
             try:
-                payload, end, deferred = turns.feed_chunks(self._body, data, start)
+                payload, end, deferred = scheduling.feed_chunks(self._body, data, start)
             except MessageRefused as refused:
                 exchange.request.keep_alive = False
                 self._handler.reject(exchange, PARSE_ERROR_REASONS[refused.status], refused.reason)
@@ -358,7 +358,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         body = self._body
         if body is not None:
             try:
-                payload, end, deferred = turns.feed_chunks(body, data, 0)
+                payload, end, deferred = scheduling.feed_chunks(body, data, 0)
             except MessageRefused as refused:
                 exchange.request.keep_alive = False
                 handler.fail(exchange, PARSE_ERROR_REASONS[refused.status], refused.reason)

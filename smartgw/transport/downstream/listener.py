@@ -28,7 +28,7 @@ from smartgw.transport.headers import bounds_for_peers
 from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing
 from smartgw.transport.upgrade import Relay
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import WindowBudget
 
@@ -74,7 +74,7 @@ class Listener(Timing):
         handler: ExchangeHandler,
         loop: asyncio.AbstractEventLoop,
         watch: DeadlineChecker,
-        bounds: Bounds,
+        bounds: HeadLimits,
     ) -> None:
         super().__init__(loop, watch, Timeouts(settings.timeouts))
         self.handler = handler

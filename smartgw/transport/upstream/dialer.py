@@ -33,7 +33,7 @@ from smartgw.transport.headers import (
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import ForwardSigner, Handshake, UpstreamConnection
 from smartgw.transport.upstream.tls_client import TlsClient
-from smartgw_hosts.http.heads import Bounds, HeaderClassifier
+from smartgw_hosts.http.heads import HeaderClassifier, HeadLimits
 from smartgw_hosts.ownership.clusters import Gateway
 from smartgw_hosts.protocol.addresses import (
     Address,
@@ -124,7 +124,7 @@ class Dialer:
         settings: "Settings",
         loop: asyncio.AbstractEventLoop,
         checker: DeadlineChecker,
-        bounds: Bounds,
+        bounds: HeadLimits,
         on_lost: Callable[[], None],
     ) -> None:
         """`on_lost` is called whenever a connection has closed."""

@@ -9,8 +9,7 @@ from typing import Final, Protocol, cast
 
 from smartgw.base.errors import Reason
 from smartgw.routing.clusters.forward_status import closes_peer_connection
-from smartgw.transport import headers
-from smartgw.transport import scheduling as turns
+from smartgw.transport import headers, scheduling
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
     SAFE_METHODS,
@@ -25,8 +24,8 @@ from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
     CHUNKED,
     UNTIL_CLOSE,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -124,7 +123,7 @@ class HandshakeResponse:
 
     __slots__ = ("_bounds", "_buffer", "_end", "_names")
 
-    def __init__(self, names: HeaderClassifier, bounds: Bounds) -> None:
+    def __init__(self, names: HeaderClassifier, bounds: HeadLimits) -> None:
         self._names = names
         self._bounds = bounds
         self._buffer = b""
@@ -213,7 +212,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         handler: ExchangeHandler,
         loop: asyncio.AbstractEventLoop,
         checker: DeadlineChecker,
-        bounds: Bounds,
+        bounds: HeadLimits,
         names: HeaderClassifier,
         handshake: Handshake | None,
         on_proof: Callable[["UpstreamConnection", Verdict], None],
@@ -619,7 +618,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         body = self._body
         if body is not None:
             try:
-                payload, end, deferred = turns.feed_chunks(body, data, start)
+                payload, end, deferred = scheduling.feed_chunks(body, data, start)
             except MessageRefused as error:
                 self._reject_response(exchange, error.reason)
                 return

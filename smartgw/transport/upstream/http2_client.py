@@ -32,8 +32,8 @@ from smartgw.transport.upstream.http1_client import MAX_INTERIM, UpstreamConnect
 from smartgw.transport.upstream.pool import REASON_FOR_PROOF, HostPool, PoolEndpoint, Pools
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import (
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -63,7 +63,7 @@ class VerifiedConnection(Protocol):
         names: classifies response headers.
     """
 
-    bounds: Bounds
+    bounds: HeadLimits
     checker: DeadlineChecker
     handler: ExchangeHandler
     idle_timeout: float

@@ -23,7 +23,7 @@ from smartgw.transport.upstream.http1_client import (
     UpstreamConnection,
 )
 from smartgw.transport.upstream.liveness import CHECK_BURST, CHECK_RATE, LivenessCheck
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_wrong_address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.registry.token_bucket import TokenBucket
@@ -668,7 +668,7 @@ class Pools:
         settings: "Settings",
         loop: asyncio.AbstractEventLoop,
         checker: DeadlineChecker,
-        bounds: Bounds,
+        bounds: HeadLimits,
         on_suspect: Callable[[str], None],
         *,
         make_pool: Callable[["Pools", HostEntry], HostPool] = HostPool,

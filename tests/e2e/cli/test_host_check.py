@@ -14,7 +14,7 @@ from tests.support.programs import SMARTGW, Program
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Connection, Upstream, serve
 
-STEPS = ["app", "key", "port", "bus", "announced", "enrolled", "challenged", "owner"]
+STEPS = ["app", "key", "port", "nats", "announced", "enrolled", "challenged", "owner"]
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +86,7 @@ def test_the_first_that_fails_has_a_remedy(
         ("app", {"to": f"http://{nowhere}"}, "start the app"),
         ("key", {"key": str(tmp_path / "none.seed")}, "smartgw keypairs create"),
         ("port", {"listen": f"127.0.0.1:{other.port}"}, "stop the process that uses"),
-        ("bus", {"nats": f"nats://{nowhere}"}, "start NATS"),
+        ("nats", {"nats": f"nats://{nowhere}"}, "start NATS"),
     ):
         code, steps, text = check(capsys, given.argv(**changes))
         assert (code, steps) == (1, STEPS[: STEPS.index(step) + 1])
@@ -109,7 +109,7 @@ def test_a_rejected_nkey_is_printed(
         code, steps, text = check(capsys, [*given.argv(nats=nats.url), "--nats-nkey", str(seed)])
     finally:
         nats.stop()
-    assert (code, steps[-1]) == (1, "bus")
+    assert (code, steps[-1]) == (1, "nats")
     assert public in text
     assert seed.read_text().strip() not in text
 
@@ -174,7 +174,7 @@ def test_a_host_that_runs_is_not_disturbed(
     try:
         wait_until(lambda: gateway.state(given.host_id) == "healthy", timeout=60)
         boot = gateway.hosts()[given.host_id]["boot"]
-        steps = [step for step in STEPS if step not in ("bus", "announced")]
+        steps = [step for step in STEPS if step not in ("nats", "announced")]
         assert check(capsys, given.argv(**named))[:2] == (0, steps)
         code, steps, text = check(capsys, given.argv())
         assert (code, steps[-1]) == (1, "enrolled")

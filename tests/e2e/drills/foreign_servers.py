@@ -109,9 +109,9 @@ def main() -> int:
                     hostname = clusters.sent_to({"urls": [f"https://{site.host}:{site.port}/v1"]})
                     if site.name == "good":
                         wait_until(
-                            lambda at=hostname: gateway.request(at).status == 200,
+                            lambda at=hostname: gateway.request(at).status == 200,  # type: ignore[misc]
                             description="start",
-                        )  # type: ignore[misc]
+                        )
                     for number in range(REQUESTS if site.name == "good" else 1):
                         answer = gateway.request(
                             hostname, f"/{number}%2F?", ("GET", "PUT")[number % 2]

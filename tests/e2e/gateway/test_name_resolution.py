@@ -220,7 +220,9 @@ def test_a_gateway_that_starts_while_the_dns_is_away_knows_where_its_hosts_are(
         wait_until(partial(_serves, gateway, host), description="an answer")
     finally:
         name_server.away.clear()
-    wait_until(lambda: _metric(gateway, "smartgw_nats_connected") == 1, description="the NATS connection")
+    wait_until(
+        lambda: _metric(gateway, "smartgw_nats_connected") == 1, description="the NATS connection"
+    )
 
 
 # This test must run last, because the cluster's hosts do not reconnect to NATS.

@@ -17,7 +17,7 @@ from smartgw.base.jwks import parse_keys
 from smartgw.proxy.auth.jwt import key_set
 from smartgw.proxy.log_line import Formatter
 from smartgw_hosts.http.chunked import ChunkedBody
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from tests.support.access_log import entry
 from tests.support.fuzzing import cost as work
 from tests.support.fuzzing import costly_inputs as work_inputs
@@ -129,7 +129,7 @@ def pieces(size: int) -> float:
     data = b"0\r\na: " + b"x" * size
 
     def feed(_: bytes) -> None:
-        body = ChunkedBody(Bounds())
+        body = ChunkedBody(HeadLimits())
         for place in range(len(data)):
             body.feed(data[place : place + 1])
 

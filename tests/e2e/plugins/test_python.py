@@ -88,7 +88,7 @@ def test_a_changed_file_applies(plugged: PluginGateway) -> None:
 
 
 @pytest.mark.parametrize("name", FAILING_PLUGINS)
-@pytest.mark.expected_traceback(r"plugins/interpreter\.py")
+@pytest.mark.expected_traceback(r"python/interpreter\.py")
 def test_nobody_gets_past_a_bad_plugin(strict: PluginGateway, name: str) -> None:
     """15.14: a plugin that times out, crashes, raises or is missing results in a 503, and the app
     gets no request.

@@ -19,10 +19,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.settings.core import TimeoutsConfig
-from smartgw.transport import scheduling as turns
+from smartgw.transport import scheduling
 from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw_hosts.http.chunked import ChunkedBody
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from tests.e2e.drills.http2 import PREFACE, SETTINGS, frame
 from tests.support.gateway import Gateway, MakeHost, wait_until
 from tests.support.servers import PATIENCE
@@ -68,12 +68,12 @@ def test_tiny_chunks_take_turns(before: bytes) -> None:
     """3.11: one loop iteration decodes only part of a read full of tiny chunks, wherever they
     start.
     """
-    body = ChunkedBody(Bounds())
+    body = ChunkedBody(HeadLimits())
     late = (before + TINY * 40_000)[: 256 * 1024]
     calls = 0
     while late:
         known = body.chunks
-        _, _, late = turns.feed_chunks(body, late, 0)
+        _, _, late = scheduling.feed_chunks(body, late, 0)
         assert body.chunks - known < MANY
         calls += 1
     assert calls > 5
@@ -81,9 +81,9 @@ def test_tiny_chunks_take_turns(before: bytes) -> None:
 
 def test_large_chunks_need_no_turns() -> None:
     """3.6: slicing does not slow down an ordinary upload."""
-    body = ChunkedBody(Bounds())
+    body = ChunkedBody(HeadLimits())
     data = (b"10000\r\n" + bytes(0x10000) + b"\r\n") * 4
-    payload, end, late = turns.feed_chunks(body, data, 0)
+    payload, end, late = scheduling.feed_chunks(body, data, 0)
     assert (len(payload), end, late) == (4 * 0x10000, len(data), b"")
 
 
@@ -110,7 +110,7 @@ def test_costly_work_takes_turns_by_address() -> None:
     soon: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
-    queue = turns.FairScheduler(loop, lambda: 0.0)
+    queue = scheduling.FairScheduler(loop, lambda: 0.0)
 
     class Work:
         def __init__(self, name: str) -> None:
@@ -140,7 +140,7 @@ def test_work_that_leads_to_nothing_rests_between_its_turns() -> None:
     later: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append, call_later=lambda _, do: later.append(do))
-    queue = turns.FairScheduler(loop, lambda: len(seen))
+    queue = scheduling.FairScheduler(loop, lambda: len(seen))
 
     class Work(str):
         __slots__ = ()
@@ -171,7 +171,7 @@ def test_the_slow_lane_never_goes_first_twice() -> None:
     soon: list[Callable[[], None]] = []
     seen: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
-    queue = turns.FairScheduler(loop, lambda: 0.0)
+    queue = scheduling.FairScheduler(loop, lambda: 0.0)
     for holder in "b" * 9:
         queue.add(holder, Mock(go_on=partial(seen.append, holder)))
     for _ in range(3):
@@ -187,12 +187,12 @@ def test_a_connection_that_has_ended_waits_for_no_turn() -> None:
     """3.12: while queued, it would hold on to its frames without counting toward any connection
     limit.
     """
-    listening = Mock(bounds=Bounds(), deadlines=TimeoutsConfig(), loop=Mock(time=lambda: 0.0))
-    listening.turns = turns.FairScheduler(listening.loop)
+    listening = Mock(bounds=HeadLimits(), deadlines=TimeoutsConfig(), loop=Mock(time=lambda: 0.0))
+    listening.turns = scheduling.FairScheduler(listening.loop)
     connection = Http2Connection(listening, Mock(peer="192.0.2.1"))
     connection.take_over(Mock(), PREFACE + frame(SETTINGS, 0, 0) * 100)
     connection.connection_lost(None)
-    assert not listening.turns._fast
+    assert not listening.scheduling._fast
 
 
 CHUNKS = st.lists(
@@ -209,21 +209,21 @@ def test_turns_change_nothing(chunks: list[bytes], start: int, size: int) -> Non
     the input.
     """
     stream = b"".join(chunks) + b"0\r\n\r\n"
-    whole = ChunkedBody(Bounds())
+    whole = ChunkedBody(HeadLimits())
     expected, _ = whole.feed(stream, 0)
-    body, found, rest = ChunkedBody(Bounds()), b"", b""
+    body, found, rest = ChunkedBody(HeadLimits()), b"", b""
     stream = bytes(start) + stream + b"GET /next"
     for place in range(start, len(stream), size):
         data = stream[place : place + size]
         if body.done:
             rest += data
             continue
-        payload, end, late = turns.feed_chunks(body, data, 0)
+        payload, end, late = scheduling.feed_chunks(body, data, 0)
         found += payload
         while late:
             assert end == len(data)
             data = late
-            payload, end, late = turns.feed_chunks(body, data, 0)
+            payload, end, late = scheduling.feed_chunks(body, data, 0)
             found += payload
         rest += data[end:]
     assert (found, body.done, rest) == (expected, True, b"GET /next")

@@ -12,7 +12,7 @@ import pytest
 from smartgw.transport import headers
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import UpstreamConnection
-from smartgw_hosts.http.heads import Bounds, parse_request
+from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.http.writer import FlushQueue
 from tests.support.gateway import Gateway, MakeHost
 from tests.support.servers import PATIENCE
@@ -78,7 +78,7 @@ async def test_a_read_goes_again_if_its_connection_fails_before_it_leaves(said: 
         run=lambda exchange, work, *arguments: work(exchange, *arguments),
         not_begun=again.append,
     )
-    bounds, names = Bounds(), headers.response_names()
+    bounds, names = HeadLimits(), headers.response_names()
     connection = UpstreamConnection(
         handler,
         loop,

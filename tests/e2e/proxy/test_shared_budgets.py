@@ -101,8 +101,9 @@ def test_the_added_cap_fits_what_is_left_of_the_day(metered: BudgetGateway) -> N
     host = metered.app(each(costly), budget={"day": 4_000})
     for left in (4_000, 2_436, 872):
         wait_until(
-            lambda n=left: metered.remaining(host, "caller-day") == n, description="the settlement"
-        )  # type: ignore[misc]
+            lambda n=left: metered.remaining(host, "caller-day") == n,  # type: ignore[misc]
+            description="the settlement",
+        )
         answer = metered.call(host, {})
         assert (answer.status, answer.header("x-smartgw-output-cap")) == (200, str(left - 64))
     assert metered.call(host, {}).status == 429

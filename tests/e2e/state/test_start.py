@@ -120,7 +120,7 @@ def test_without_bus_and_snapshot(cluster: Cluster, tmp_path: Path) -> None:
     status, _ = gateway.internal("/readyz")
     assert status == 503
     missing = gateway.readiness()["missing"]
-    assert "bus: not connected" in missing
+    assert "nats: not connected" in missing
     assert "snapshot: refused (bad_signature)" in missing
     assert gateway.request(host.hostname).status == 503
     assert [path.name for path in folder.glob("*.refused*")] == ["snapshot.refused-bad_signature-1"]
@@ -138,9 +138,9 @@ def test_a_bus_that_goes_away_before_all_was_heard(cluster: Cluster, tmp_path: P
     gateway = KeepingGateway(cluster, tmp_path / "state", discovery={"heartbeat_interval": 1.0})
     whole = 1.0
     gateway.spawn_and_wait()
-    wait_until(lambda: not gateway.says("bus: not connected"), description="NATS to connect")
+    wait_until(lambda: not gateway.says("nats: not connected"), description="NATS to connect")
     cluster.nats.kill()
-    wait_until(lambda: gateway.says("bus: not connected"), description="NATS to disconnect")
+    wait_until(lambda: gateway.says("nats: not connected"), description="NATS to disconnect")
     time.sleep(2 * whole + 1)
     assert gateway.says("table: waiting one heartbeat interval to discover hosts")
     assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 503

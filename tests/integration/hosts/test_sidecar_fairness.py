@@ -12,7 +12,7 @@ import pytest
 
 from smartgw_hosts.http import heads
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar import http, replies, upstream
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
@@ -163,7 +163,7 @@ def test_feed_some(size: int) -> None:
     """3.11: each call parses a limited number of chunks until the body is complete."""
     times = max(300_000 // size, 1)
     data = b"HEAD" + chunk(b"x" * size) * times + last_chunk([b"a: b"]) + b"NEXT"
-    body = ChunkedBody(Bounds())
+    body = ChunkedBody(HeadLimits())
     payload, place, steps = b"", 4, 0
     while not body.done:
         before = body.chunks

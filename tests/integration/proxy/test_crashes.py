@@ -21,7 +21,7 @@ from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import HostUpdate
 from smartgw.transport.client_address import ForwardedHeaders
 from smartgw.transport.exchange import Downstream, Exchange
-from smartgw_hosts.http.heads import Bounds, parse_request
+from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.gateway import identity_of, seed_file
 from tests.support.local_plane import data_plane
@@ -49,7 +49,7 @@ class Client:
         self.got = b""
         self.over = asyncio.Event()
         head = f"POST / HTTP/1.1\r\nHost: {app}.apps.test\r\nContent-Length: 0"
-        request = parse_request(head.encode(), self._path.request_names, Bounds())
+        request = parse_request(head.encode(), self._path.request_names, HeadLimits())
         self.exchange = Exchange(
             cast("Downstream", self), request, asyncio.get_running_loop().time(), 20.0
         )

@@ -18,7 +18,7 @@ from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upgrade import Relay
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from tests.support.cases.models import Client
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 from tests.support.servers import Valkey
@@ -93,7 +93,9 @@ async def test_long_lived_connections_leave_room_for_other_tenants(
     async with running(limits={"connections": 100} if scarce == "clients" else {}) as gateway:
         proxy = gateway.proxy
         proxy.router.pools.set_max_connections(100 if scarce == "upstreams" else 10_000)
-        listener = Listener(gateway.settings, proxy, asyncio.get_running_loop(), Mock(), Bounds())
+        listener = Listener(
+            gateway.settings, proxy, asyncio.get_running_loop(), Mock(), HeadLimits()
+        )
         gateway.put_app("shop", "quiet")
         gateway.put_app("chat", "noisy")
         relays: list[Relay] = []

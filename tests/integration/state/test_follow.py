@@ -55,9 +55,9 @@ async def test_what_was_missed_all_the_same_heals_itself(gateways: Gateways) -> 
     view = other.store._view
     take, chance = view.add_entry, random.Random(1)
 
-    def forgetful(entry: KeyValueEntry, *, swept: bool) -> None:
-        if swept or chance.random() < 0.5:
-            take(entry, from_sync=swept)
+    def forgetful(entry: KeyValueEntry, *, from_sync: bool) -> None:
+        if from_sync or chance.random() < 0.5:
+            take(entry, from_sync=from_sync)
 
     view.add_entry = forgetful  # type: ignore[method-assign]
     for number in range(10):

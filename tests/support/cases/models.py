@@ -23,7 +23,7 @@ from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, Fo
 from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.pool import Pools
-from smartgw_hosts.http.heads import Bounds, parse_request
+from smartgw_hosts.http.heads import HeadLimits, parse_request
 from tests.support.gateway import identity_of
 
 SETTINGS = {
@@ -81,7 +81,7 @@ class Catalogs:
     def __init__(self, description: Mapping[str, Any]) -> None:
         loop = asyncio.get_running_loop()
         settings, counters = Settings.model_validate(SETTINGS), Counters()
-        pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda _: None)
+        pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda _: None)
         self._path = Proxy(settings, pools, counters, None)
         Metering(self._path, settings, random_key=bytes(32))
         self._verifier = ForwardVerifier(loop, counters, lambda _: None)
@@ -131,7 +131,7 @@ class Catalogs:
         if case["key"] is not None:
             lines.append(f"Authorization: Bearer {self._keys.get(case['key'], case['key'])}")
         head = "\r\n".join(lines).encode()
-        request = parse_request(head, self._path.request_names, Bounds())
+        request = parse_request(head, self._path.request_names, HeadLimits())
         client = Client(address)
         now = asyncio.get_running_loop().time()
         exchange = Exchange(cast("Downstream", client), request, now, 30.0)

@@ -27,7 +27,7 @@ from smartgw.features.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw.routing.clusters.retries import RULES, Failure, Replay, RequestKind, may_retry
 from smartgw.routing.model_catalog import AppAvailability, Deployment, candidates
 from smartgw.routing.tunnels import HandshakeNonce
-from smartgw_hosts.http.heads import PASS, Bounds, HeaderClassifier, parse_request
+from smartgw_hosts.http.heads import PASS, HeaderClassifier, HeadLimits, parse_request
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.tunnel.handshake import HandshakeRefused, handshake_length, read_handshake
@@ -70,7 +70,7 @@ def handshake_response(gateway: Mapping[str, Any], request: bytes) -> dict[str, 
             nonce.consume(gateway["nonce"], _NOW)
     head, _, rest = request.partition(b"\r\n\r\n")
     try:
-        length = handshake_length(parse_request(head, _NAMES, Bounds()))
+        length = handshake_length(parse_request(head, _NAMES, HeadLimits()))
         handshake = read_handshake(rest, length)
         admission = authorize_handshake(
             handshake, nonce, tunnel_trust(gateway), _NOW, gateway["now"]

@@ -27,7 +27,7 @@ from smartgw.transport.headers import request_names
 from smartgw_dns.respond import Responder
 from smartgw_dns.transfers.primary import Primary, Secondary
 from smartgw_dns.zones import master
-from smartgw_hosts.http.heads import Bounds, parse_request
+from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.http.syntax import MessageRefused
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -282,7 +282,7 @@ def kept_callers() -> Called:
 
     def work(data: bytes) -> None:
         try:
-            asked = parse_request(data.partition(b"\r\n\r\n")[0], names, Bounds())
+            asked = parse_request(data.partition(b"\r\n\r\n")[0], names, HeadLimits())
         except MessageRefused:
             return
         callers.host(route, asked, "192.0.2.7")

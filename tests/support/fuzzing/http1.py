@@ -23,7 +23,7 @@ from smartgw.routing import cors
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.wellknown import is_reserved
 from smartgw.transport import client_address, headers
-from smartgw_hosts.http.heads import Bounds, parse_request, parse_response
+from smartgw_hosts.http.heads import HeadLimits, parse_request, parse_response
 from smartgw_hosts.http.syntax import normalize_header_name, repair_headers
 from tests.support.fuzzing.http1_inputs import Inputs
 from tests.support.fuzzing.http1_readers import Field, Reading, Verdict, by_h11, by_llhttp, ours
@@ -32,7 +32,7 @@ MESSAGES_PER_INPUT = 6
 SHOWN = 20
 _MAX_PADDING = 65_536
 # Limits for forwarded heads, which can grow because of the headers we add.
-_ROOMY = Bounds(head=100_000, fields=200, field_line=50_000, target=50_000)
+_ROOMY = HeadLimits(head=100_000, fields=200, field_line=50_000, target=50_000)
 # Appended to a close-delimited body, to expose a parser that treats it as anything but body data.
 _FILLER = b"\r\n0\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 
@@ -47,7 +47,7 @@ class Case:
 
     data: bytes
     method: bytes | None
-    bounds: Bounds
+    bounds: HeadLimits
 
     @property
     def first_line(self) -> bytes:
@@ -196,7 +196,7 @@ def differences(case: Case) -> tuple[list[Difference], Reading]:
     return found, mine
 
 
-def _may_be_mended(head: bytes, bounds: Bounds) -> bool:
+def _may_be_mended(head: bytes, bounds: HeadLimits) -> bool:
     """Return whether a response head is within the limits as received, and so repairable."""
     return len(head) <= bounds.head and head.count(b"\r\n") <= bounds.fields
 

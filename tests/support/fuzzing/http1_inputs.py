@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
 
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from tests.support.paths import DATA_DIR
 
 DATA = DATA_DIR
@@ -150,15 +150,15 @@ class Inputs:
         count = min(self._random.choice((1, 1, 2, 3, 8)), max(size - 1, 0))
         return sorted(self._random.sample(range(1, size), count)) if count else []
 
-    def bounds(self, data: bytes) -> Bounds:
+    def bounds(self, data: bytes) -> HeadLimits:
         """Return the default limits, or limits that the data meets exactly or exceeds by one."""
         draw = self._random
         if draw.random() < 0.75:
-            return Bounds()
+            return HeadLimits()
         head = data[: data.find(b"\r\n\r\n", 2)]
         lines = head.split(b"\r\n")
         exact = (len(head), len(lines) - 1, max(map(len, lines[1:]), default=8), len(lines[0]) - 13)
-        return Bounds(*(max(size + draw.choice((-1, 0, 0, 1, 20)), 4) for size in exact))
+        return HeadLimits(*(max(size + draw.choice((-1, 0, 0, 1, 20)), 4) for size in exact))
 
     def pick(self, choices: Sequence[bytes]) -> bytes:
         """Return a random choice."""

@@ -19,8 +19,8 @@ from smartgw_hosts.http.heads import (
     CHUNKED,
     PASS,
     UNTIL_CLOSE,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     check_partial,
     parse_request,
@@ -88,7 +88,7 @@ class Ours:
     `method` is the method of the corresponding request, or None if the message is a request.
     """
 
-    def __init__(self, bounds: Bounds, method: bytes | None) -> None:
+    def __init__(self, bounds: HeadLimits, method: bytes | None) -> None:
         self.reading = Reading()
         self._bounds = bounds
         self._method = method
@@ -163,7 +163,9 @@ class Ours:
                 reading.end = self._taken
 
 
-def ours(data: bytes, bounds: Bounds, method: bytes | None, cuts: Sequence[int] = ()) -> Reading:
+def ours(
+    data: bytes, bounds: HeadLimits, method: bytes | None, cuts: Sequence[int] = ()
+) -> Reading:
     """Parse the first message with our parser, feeding it in pieces that end at `cuts`."""
     reader = Ours(bounds, method)
     begin = 0

@@ -7,8 +7,8 @@ from smartgw_hosts.http.heads import (
     DROP,
     MARK,
     PASS,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -26,12 +26,12 @@ def header_kind(name: bytes) -> int:
     return {b"x-read": CAPTURED, b"x-mark": MARK, b"x-drop": DROP}.get(name, PASS)
 
 
-def parse(*lines: bytes, bounds: Bounds | None = None) -> RequestHead:
+def parse(*lines: bytes, bounds: HeadLimits | None = None) -> RequestHead:
     """Parse a request head. The first line is the request line."""
-    return parse_request(b"\r\n".join(lines), HeaderClassifier(header_kind), bounds or Bounds())
+    return parse_request(b"\r\n".join(lines), HeaderClassifier(header_kind), bounds or HeadLimits())
 
 
-def rejection_status(*lines: bytes, bounds: Bounds | None = None) -> int:
+def rejection_status(*lines: bytes, bounds: HeadLimits | None = None) -> int:
     """Return the status with which a request head is rejected, or 0 if it is accepted."""
     try:
         parse(*lines, bounds=bounds)
@@ -42,7 +42,7 @@ def rejection_status(*lines: bytes, bounds: Bounds | None = None) -> int:
 
 def parse_response_lines(*lines: bytes, method: bytes = b"GET") -> ResponseHead:
     """Parse a response head. The first line is the status line."""
-    return parse_response(b"\r\n".join(lines), HeaderClassifier(header_kind), Bounds(), method)
+    return parse_response(b"\r\n".join(lines), HeaderClassifier(header_kind), HeadLimits(), method)
 
 
 def is_response_rejected(*lines: bytes, method: bytes = b"GET") -> bool:

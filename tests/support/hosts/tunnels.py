@@ -13,7 +13,7 @@ import pytest
 
 from smartgw.features.tunnels.admission import Admission, TunnelTrust, authorize_handshake
 from smartgw.routing.tunnels import HandshakeNonce
-from smartgw_hosts.http.heads import PASS, Bounds, HeaderClassifier, parse_request
+from smartgw_hosts.http.heads import PASS, HeaderClassifier, HeadLimits, parse_request
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
@@ -80,7 +80,7 @@ class FakeTunnelGateway:
     def admit(self) -> tuple[AcceptedConnection, Admission]:
         """Accept a connection and validate its handshake."""
         accepted, greeting = self.greet()
-        length = handshake_length(parse_request(accepted.request_head(), _NAMES, Bounds()))
+        length = handshake_length(parse_request(accepted.request_head(), _NAMES, HeadLimits()))
         while len(accepted.buffer) < length:
             assert accepted.receive()
         handshake = read_handshake(bytes(accepted.buffer), length)

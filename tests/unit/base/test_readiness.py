@@ -30,7 +30,7 @@ OVERLOADED = render_finding(Finding(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
         ({"phase": Phase.DRAINED}, ["drain: drained by an operator; smartgw undrain"], []),
         ({"phase": Phase.LEAVING, "ending": True}, ["drain: draining for shutdown"], []),
         ({"connected": False}, [], []),
-        ({"connected": False, "known": False}, ["table", "bus: not connected"], []),
+        ({"connected": False, "known": False}, ["table", "nats: not connected"], []),
         ({"known": False, "without_table": ["snapshot: none yet"]}, ["table", "snapshot"], []),
         ({"undecided": ["state: x"]}, ["state: x"], []),
         ({"serving": False}, ["workers: no worker is serving"], []),

@@ -90,9 +90,9 @@ def test_the_names_of_a_zone_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
     deep = Change(wire("a.b.c.d.e.f.g.h.i.z."), A, ADDRESS)
     after = edit(before, [deep])
     deeper = Change(wire("a.b.c.d.e.f.g.h.j.z."), A, ADDRESS)
-    for changes in ([deeper], [deeper, *(Change(wire(f"n{n}.z."), A, ADDRESS) for n in range(20))]):
+    for batch in ([deeper], [deeper, *(Change(wire(f"n{n}.z."), A, ADDRESS) for n in range(20))]):
         with pytest.raises(EditRefused) as refused:
-            edit(after, changes)
+            edit(after, batch)
         assert refused.value.rule is ZoneRule.ZONE_TOO_LARGE
 
 

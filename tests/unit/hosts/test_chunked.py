@@ -10,15 +10,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
-from smartgw_hosts.http.heads import Bounds, MessageRefused
+from smartgw_hosts.http.heads import HeadLimits, MessageRefused
 
 NEXT = b"GET /next HTTP/1.1\r\n\r\n"
 Result = tuple[bytes, list[bytes], bytes] | str
 
 
-def decode(pieces: Iterable[bytes], bounds: Bounds | None = None) -> Result:
+def decode(pieces: Iterable[bytes], bounds: HeadLimits | None = None) -> Result:
     """Return the payload, trailers and remaining bytes, or "refused" or "waits"."""
-    body = ChunkedBody(bounds or Bounds())
+    body = ChunkedBody(bounds or HeadLimits())
     payload = rest = b""
     for piece in pieces:
         if body.done:
@@ -164,7 +164,7 @@ def test_every_byte(byte: int) -> None:
 def test_bounds() -> None:
     """3.11: header limits apply to trailers; chunk lines and extensions are also limited."""
     fits = b"0\r\nX: " + b"a" * 13 + b"\r\n\r\n"
-    bounds = Bounds(field_line=16, fields=3)
+    bounds = HeadLimits(field_line=16, fields=3)
     for places in ([], *every_cut(fits)):
         assert decode(cut(fits, places), bounds) == (b"", [b"X: " + b"a" * 13], b"")
         assert decode(cut(fits.replace(b":", b"X:"), places), bounds) == "refused"
@@ -182,7 +182,7 @@ def test_bounds() -> None:
 
 def test_great_sizes() -> None:
     """R35: a 15-digit size is tracked without buffering; sizes over 64 bits are rejected."""
-    body = ChunkedBody(Bounds())
+    body = ChunkedBody(HeadLimits())
     assert body.feed(b"fffffffffffffff\r\nab") == (b"ab", 19)
     assert body.feed(b"c" * 1000) == (b"c" * 1000, 1000)
     assert not body.done
@@ -190,7 +190,7 @@ def test_great_sizes() -> None:
 
 def test_start_and_done() -> None:
     """3.6: decoding starts at the given offset and stops at the end of the body."""
-    body = ChunkedBody(Bounds())
+    body = ChunkedBody(HeadLimits())
     assert body.feed(b"head3\r\nab", 4) == (b"ab", 9)
     assert body.feed(b"xxc\r", 2) == (b"c", 4)
     assert body.feed(b"x\n0\r\n\r\nNEXT", 1) == (b"", 7)
@@ -227,7 +227,7 @@ def test_after_many_tiny_chunks(after: bytes, result: Result) -> None:
 @pytest.mark.parametrize("step", [1, 2, 7, 10_000])
 def test_chunks_are_counted(step: int) -> None:
     """3.6: work can be bounded by the number of chunk headers that were read."""
-    body = ChunkedBody(Bounds())
+    body = ChunkedBody(HeadLimits())
     assert body.chunks == 0
     data = chunk(b"a") * 100 + chunk(b"b" * 300) + last_chunk([])
     for place in range(0, len(data), step):

@@ -16,8 +16,8 @@ from smartgw_hosts.http.heads import (
     LINE_BYTES,
     MARK,
     PASS,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
     check_partial,
     is_token,
@@ -373,22 +373,22 @@ BEGINNINGS = [
 def test_refused_at_once(data: bytes, status: int) -> None:
     """3.11: a prefix that can never become valid is rejected without waiting for the timeout."""
     with pytest.raises(MessageRefused) as refusal:
-        check_partial(data, Bounds())
+        check_partial(data, HeadLimits())
     assert refusal.value.status == status
-    check_partial(data[:1], Bounds()) if data[:1] == b"G" else None
+    check_partial(data[:1], HeadLimits()) if data[:1] == b"G" else None
 
 
 def test_every_beginning_of_a_good_head() -> None:
     """3.5: every prefix of a valid head is accepted."""
     target = b"/" + b"a" * 19
     head = b"POST " + target + b" HTTP/1.1\r\nHost: a\r\nX-A: 1\r\nContent-Length: 3"
-    bounds = Bounds(head=len(head), fields=3, field_line=17, target=len(target))
+    bounds = HeadLimits(head=len(head), fields=3, field_line=17, target=len(target))
     assert parse_request(head, HeaderClassifier(header_kind), bounds).length == 3
     whole = head + b"\r\n\r\n"
     for end in range(len(whole)):
         check_partial(whole[:end], bounds)
     with pytest.raises(MessageRefused):
-        check_partial(whole[:-1] + b"x", Bounds(head=len(head) - 1))
+        check_partial(whole[:-1] + b"x", HeadLimits(head=len(head) - 1))
 
 
 SLY = st.sampled_from(
@@ -401,8 +401,8 @@ HEADS = st.lists(SLY | st.binary(max_size=6), max_size=12).map(b"".join)
 def test_nothing_but_refusals(head: bytes, cut: int) -> None:
     """3.5: any input is parsed or rejected with a valid status."""
     for call in (
-        lambda: parse_request(head, HeaderClassifier(header_kind), Bounds()),
-        lambda: check_partial(head[:cut], Bounds()),
+        lambda: parse_request(head, HeaderClassifier(header_kind), HeadLimits()),
+        lambda: check_partial(head[:cut], HeadLimits()),
     ):
         status = 400
         try:
@@ -416,11 +416,11 @@ def test_nothing_but_refusals(head: bytes, cut: int) -> None:
 def test_partial_is_no_stricter(head: bytes) -> None:
     """3.5: a head whose prefix is rejected is also rejected when complete."""
     try:
-        parse_request(head, HeaderClassifier(header_kind), Bounds())
+        parse_request(head, HeaderClassifier(header_kind), HeadLimits())
     except MessageRefused:
         return
     for end in range(len(head) + 1):
-        check_partial(head[:end], Bounds())
+        check_partial(head[:end], HeadLimits())
 
 
 FIELDS = st.lists(
@@ -458,7 +458,7 @@ def test_a_head_is_read_alike_however_often_its_fields_came(
         read = []
         for known in (names, HeaderClassifier(header_kind)):
             try:
-                request = parse_request(head, known, Bounds())
+                request = parse_request(head, known, HeadLimits())
                 read.append(tuple(getattr(request, name) for name in request.__slots__))
             except MessageRefused as refusal:
                 read.append((refusal.status, refusal.reason))
@@ -469,9 +469,9 @@ def test_a_head_is_read_alike_however_often_its_fields_came(
 def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
     """3.5: this holds wherever Host appears; Node.js and wrk may send it last."""
     names = HeaderClassifier(header_kind)
-    first = parse_request(b"GET /1 HTTP/1.1\r\n" + head, names, Bounds())
+    first = parse_request(b"GET /1 HTTP/1.1\r\n" + head, names, HeadLimits())
     names.lines.clear()
-    second = parse_request(b"GET /2 HTTP/1.1\r\n" + head, names, Bounds())
+    second = parse_request(b"GET /2 HTTP/1.1\r\n" + head, names, HeadLimits())
     assert (second.target, second.authority, second.lines) == (b"/2", b"a", first.lines)
     assert not names.lines
 
@@ -486,6 +486,6 @@ def test_fields_that_come_again_are_not_read_again(head: bytes) -> None:
 def test_known_fields_need_exactly_one_host(valid: bytes, other: bytes) -> None:
     """3.5, RFC 9112 3.2: a cache hit must not skip the Host count check."""
     names = HeaderClassifier(header_kind)
-    parse_request(b"GET / HTTP/1.1\r\n" + valid, names, Bounds())
+    parse_request(b"GET / HTTP/1.1\r\n" + valid, names, HeadLimits())
     with pytest.raises(MessageRefused, match="Host header"):
-        parse_request(b"GET / HTTP/1.1\r\n" + other, names, Bounds())
+        parse_request(b"GET / HTTP/1.1\r\n" + other, names, HeadLimits())

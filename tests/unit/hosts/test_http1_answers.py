@@ -13,8 +13,8 @@ from smartgw_hosts.http.heads import (
     CAPTURED,
     CHUNKED,
     UNTIL_CLOSE,
-    Bounds,
     HeaderClassifier,
+    HeadLimits,
     MessageRefused,
 )
 from smartgw_hosts.http.heads import parse_response as parse
@@ -273,7 +273,7 @@ def test_nothing_but_refusals(head: bytes) -> None:
     """3.6: any response is parsed with a valid status or rejected."""
     status = 100
     with contextlib.suppress(MessageRefused):
-        status = parse(head, HeaderClassifier(header_kind), Bounds(), b"GET").status
+        status = parse(head, HeaderClassifier(header_kind), HeadLimits(), b"GET").status
     assert 100 <= status <= 599
 
 
@@ -303,7 +303,7 @@ def test_a_head_is_read_alike_however_often_it_came(answers: list[tuple[bytes, b
         read = []
         for known in (names, HeaderClassifier(header_kind)):
             try:
-                response = parse(head, known, Bounds(), method)
+                response = parse(head, known, HeadLimits(), method)
             except MessageRefused as refusal:
                 read.append((refusal.status, refusal.reason))
                 continue

@@ -51,7 +51,7 @@ def lenient_size(body: chunked.ChunkedBody, line: bytes) -> None:
     body._state = chunked._DATA if body._remaining else chunked._TRAILER
 
 
-def stripping_partial(data: bytes, bounds: heads.Bounds) -> None:
+def stripping_partial(data: bytes, bounds: heads.HeadLimits) -> None:
     if data.endswith(b"\r"):
         raise heads.MessageRefused(400, "planted")
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import ngh2
 
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_session import (
     Http2ClientSession,
     Http2ServerSession,
@@ -82,7 +82,7 @@ class SimpleStream:
 async def test_a_stream_that_moves_is_not_paused_for_stuck_ones() -> None:
     """13.10: a client that stops reading blocks only its own stream."""
     loop = asyncio.get_running_loop()
-    session = Host(FlushQueue(loop), loop, Bounds(), 10, (65_536, 65_536))
+    session = Host(FlushQueue(loop), loop, HeadLimits(), 10, (65_536, 65_536))
     sent: list[bytes] = []
     transport: Any = SimpleNamespace(post=sent.append, write=sent.append)
     session.transport = transport
@@ -107,5 +107,5 @@ async def test_a_stream_that_moves_is_not_paused_for_stuck_ones() -> None:
 async def test_a_new_upload_beside_many_stuck_ones() -> None:
     """13.10: a new upload waits for its turn even before its window is known."""
     loop = asyncio.get_running_loop()
-    session = Requester(FlushQueue(loop), loop, Bounds(), 20, 65_536)
+    session = Requester(FlushQueue(loop), loop, HeadLimits(), 20, 65_536)
     assert [session.send() for _ in range(12)] == 10 * [False] + 2 * [True]

@@ -20,7 +20,7 @@ from smartgw.transport.headers import peer_response_names
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.pool import Pools
-from smartgw_hosts.http.heads import Bounds, parse_response
+from smartgw_hosts.http.heads import HeadLimits, parse_response
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.raw_peer import entry, list_text
 
@@ -64,7 +64,7 @@ class Entry:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         settings = Settings.model_validate(SETTINGS)
-        pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda _: None)
+        pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda _: None)
         self.path = Proxy(settings, pools, Counters(), None)
         self.link = Still(cluster_id="c2")
         peers: Any = SimpleNamespace(link=lambda _: self.link)
@@ -110,7 +110,7 @@ async def test_a_failure_that_a_peer_tells_of_ends_its_breaker(reason: Reason) -
     status = ERROR_SPECS[reason].status
     head = b"HTTP/1.1 %d No\r\nContent-Length: 0\r\nX-Smartgw-Answer: failed=%b; sent=full"
     told = parse_response(
-        head % (status, reason.value.encode()), peer_response_names(), Bounds(), b"POST"
+        head % (status, reason.value.encode()), peer_response_names(), HeadLimits(), b"POST"
     )
     made.path.reply(exchange, told, b"", True)
     assert made.aside == ()
@@ -128,7 +128,7 @@ async def test_a_peer_may_be_the_first_to_know_of_the_deadline(left: float, reas
     exchange.sent = Sent.FULL
     exchange.track_attempts().failure = Reason.UPSTREAM_REFUSED
     head = b"HTTP/1.1 504 No\r\nX-Smartgw-Answer: failed=upstream_timeout; sent=full"
-    told = parse_response(head, peer_response_names(), Bounds(), b"POST")
+    told = parse_response(head, peer_response_names(), HeadLimits(), b"POST")
     made.path.reply(exchange, told, b"", True)
     assert exchange.reason is reason
 

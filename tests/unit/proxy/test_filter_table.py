@@ -7,14 +7,14 @@ from smartgw.base.errors import Reason
 from smartgw.proxy.explain import ExplainRequest, Explanation
 from smartgw.proxy.hooks import Filter, Recorder
 from smartgw.transport.exchange import Exchange
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 
 
 async def explain(gateway: InProcessProxy, app_id: str) -> dict[str, Any]:
     question = ExplainRequest(f"{app_id}.apps.example", "GET", "192.0.2.1", target="/", origin="")
     explanation = Explanation(gateway.proxy, question, asyncio.get_running_loop().time())
-    return await explanation.build(gateway.exchange(app_id).downstream, Bounds(), 30.0)
+    return await explanation.build(gateway.exchange(app_id).downstream, HeadLimits(), 30.0)
 
 
 async def test_an_added_filter_runs_and_is_explained_at_its_position() -> None:

@@ -13,7 +13,7 @@ from smartgw.proxy.sticky import StickySessions, cookies, host_token, strip_gate
 from smartgw.routing.policy import AppPolicy, read_sticky, write_sticky
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
-from smartgw_hosts.http.heads import Bounds, RequestHead, parse_request
+from smartgw_hosts.http.heads import HeadLimits, RequestHead, parse_request
 from tests.support.gateway import identity_of
 
 CALLERS = [b"caller-%d" % number for number in range(4_000)]
@@ -32,7 +32,7 @@ TOKENS = [host_token("shop", host.host_id, host.key).decode() for host in HOSTS]
 def request(*lines: str, target: str = "/") -> RequestHead:
     """Parse a request with the given header lines."""
     head = "\r\n".join([f"GET {target} HTTP/1.1", "Host: shop.test", *lines]).encode("latin1")
-    return parse_request(head, headers.request_names(()), Bounds())
+    return parse_request(head, headers.request_names(()), HeadLimits())
 
 
 def route(sticky: object, hosts: tuple[HostEntry, ...] = HOSTS, *drained: HostEntry) -> VirtualHost:

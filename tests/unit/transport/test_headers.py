@@ -12,7 +12,7 @@ from smartgw.transport import headers
 from smartgw.transport.client_address import ForwardedHeaders
 from smartgw_hosts.http.heads import (
     CHUNKED,
-    Bounds,
+    HeadLimits,
     MessageRefused,
     RequestHead,
     ResponseHead,
@@ -29,7 +29,7 @@ FORWARDING = ForwardedHeaders("eu-1", ())
 
 def request(*lines: bytes, line: bytes = b"GET /p?q HTTP/1.1") -> RequestHead:
     """Parse a request using the gateway's header names."""
-    return parse_request(b"\r\n".join([line, HOST, *lines]), NAMES, Bounds())
+    return parse_request(b"\r\n".join([line, HOST, *lines]), NAMES, HeadLimits())
 
 
 def spellings(name: str) -> list[bytes]:
@@ -100,7 +100,7 @@ def test_answer_fields_that_do_not_pass(name: str) -> None:
     """3.5: reserved, rate limit and hop-by-hop headers from an app are removed."""
     for spelling in spellings(name):
         lines = [b"HTTP/1.1 200 OK", b"X-A: 1", spelling + b": 1", b"X-B: 2"]
-        answer = parse_response(b"\r\n".join(lines), ANSWER_NAMES, Bounds(), b"GET")
+        answer = parse_response(b"\r\n".join(lines), ANSWER_NAMES, HeadLimits(), b"GET")
         assert answer.lines == [b"X-A: 1", b"X-B: 2"]
 
 
@@ -109,7 +109,7 @@ def test_answer_fields_that_pass() -> None:
     lines = [b"Set-Cookie: a=1", b"X-A: 1", b"set-cookie: b=2", b"X-A: 2", b"SET-COOKIE: c=3"]
     lines += [b"Server: x", b"Via: 1.1 app", b"Retry-After: 1", b"X-Rate: 1", b"Trailer: X-T"]
     head = b"\r\n".join([b"HTTP/1.1 200 OK", *lines, b"Set_Cookie: d=4"])
-    answer = parse_response(head, ANSWER_NAMES, Bounds(), b"GET")
+    answer = parse_response(head, ANSWER_NAMES, HeadLimits(), b"GET")
     assert answer.lines == lines
     assert answer.marked == [0, 2, 4]
 
@@ -190,7 +190,7 @@ def test_a_host_reads_what_we_read(lines: list[bytes], framing: bytes) -> None:
     """3.5: the head is well formed, keeps its framing and has no spoofed headers."""
     sent = request(*lines, framing, line=b"POST /p HTTP/1.1")
     head = b"\r\n".join(sent_on(sent))
-    again = parse_request(head, NAMES, Bounds())
+    again = parse_request(head, NAMES, HeadLimits())
     assert (again.method, again.target, again.authority) == (b"POST", b"/p", sent.authority)
     assert again.length == sent.length
     assert b"evil" not in head
@@ -325,7 +325,7 @@ ODD_LINES = (
 @pytest.mark.parametrize("status", [b"200 OK", b"204 No Content"])
 def test_a_peers_response_is_read_like_any_other(status: bytes, odd: bytes) -> None:
     """3.5, 6.2: this holds for cached heads and any position among the rate limit headers."""
-    names, bounds = headers.peer_response_names(), Bounds()
+    names, bounds = headers.peer_response_names(), HeadLimits()
 
     def read(parse: Callable[..., ResponseHead], head: bytes) -> object:
         try:
@@ -351,7 +351,7 @@ def test_a_peers_response_is_read_like_any_other(status: bytes, odd: bytes) -> N
 
 def test_the_numbers_of_a_peer_leave_no_trace_in_the_parser() -> None:
     """4.5: they differ in every response and would evict reusable lines."""
-    names, bounds = headers.peer_response_names(), Bounds()
+    names, bounds = headers.peer_response_names(), HeadLimits()
     head = b"\r\n".join((b"HTTP/1.1 200 OK", b"Content-Length: 3", *LIMIT_LINES))
     headers.parse_peer_response(head, names, bounds, b"GET")
     assert list(names.lines) == [b"Content-Length: 3"]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from smartgw.transport import headers
 from smartgw.transport.client_address import ForwardedHeaders
-from smartgw_hosts.http.heads import Bounds, RequestHead, parse_request
+from smartgw_hosts.http.heads import HeadLimits, RequestHead, parse_request
 
 TRUSTED = [ipaddress.ip_network(text) for text in ("10.0.0.0/8", "2001:db8::/32", "192.0.2.7/32")]
 TRUSTING = ForwardedHeaders("eu-1", TRUSTED)
@@ -21,7 +21,7 @@ NAMES = headers.request_names(())
 def request(*lines: bytes) -> RequestHead:
     """Parse a request with the given header lines."""
     head = b"\r\n".join([b"GET / HTTP/1.1", b"Host: shop.apps.test", *lines])
-    return parse_request(head, NAMES, Bounds())
+    return parse_request(head, NAMES, HeadLimits())
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_balancers_are_understood(
 ) -> None:
     """3.5, P05: the client, scheme and host are read in each format that load balancers use."""
     head = b"\r\n".join([b"GET / HTTP/1.1", b"Host: shop.apps.test", *lines])
-    sent = parse_request(head, headers.trusted_request_names(), Bounds())
+    sent = parse_request(head, headers.trusted_request_names(), HeadLimits())
     told = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
     assert told == ("203.0.113.9", scheme, host or b"shop.apps.test")
 

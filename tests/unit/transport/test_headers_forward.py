@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from smartgw.transport import headers
 from smartgw.transport.client_address import ForwardedHeaders
 from smartgw.transport.headers import FORWARD, FORWARDED_HOST, PEER_HELLO, REQUEST_ID, VIA
-from smartgw_hosts.http.heads import Bounds, MessageRefused, RequestHead, parse_request
+from smartgw_hosts.http.heads import HeadLimits, MessageRefused, RequestHead, parse_request
 
 NAMES = headers.request_names(())
 FORWARDING = ForwardedHeaders("eu-1", ())
@@ -20,14 +20,14 @@ LINES = FORWARDING.lines("203.0.113.9", b"https", b"shop.test")
 
 def request(*lines: bytes, line: bytes = b"GET /p?q HTTP/1.1") -> RequestHead:
     """Parse a client request using the gateway's header names."""
-    return parse_request(b"\r\n".join([line, b"Host: shop.test", *lines]), NAMES, Bounds())
+    return parse_request(b"\r\n".join([line, b"Host: shop.test", *lines]), NAMES, HeadLimits())
 
 
 def received(head: bytes) -> RequestHead:
     """Parse a forwarded head as the receiving peer does."""
     assert head.endswith(b"\r\n\r\n")
     assert b"\r\n\r\n" not in head[:-4]
-    return headers.parse_forward(head[:-4], NAMES, Bounds())
+    return headers.parse_forward(head[:-4], NAMES, HeadLimits())
 
 
 @pytest.mark.parametrize("line", [b"GET http://a.test/x%2F? HTTP/1.1", b"OPTIONS * HTTP/1.1"])
@@ -72,7 +72,7 @@ def test_what_differs_is_cut_out_so_that_the_rest_is_the_same() -> None:
     sent = request(b"X-A: 1", line=b"GET / HTTP/1.1")
     for number in range(3):
         head = headers.forward_head(sent, b"mark%d" % number, LINES, b"id-%d" % number, None)
-        there = headers.parse_forward(head[:-4], names, Bounds())
+        there = headers.parse_forward(head[:-4], names, HeadLimits())
         assert there.captured[FORWARD] == b"mark%d" % number
         assert list(names.lines) == ([] if number else [*sent.lines, LINES[-1]])
         names.lines.clear()
@@ -88,7 +88,7 @@ def test_a_head_of_a_peer_is_read_like_any_other(lines: list[bytes]) -> None:
 
     def read(parse: Callable[..., RequestHead]) -> object:
         try:
-            found = parse(b"\r\n".join([b"GET / HTTP/1.1", *lines]), NAMES, Bounds())
+            found = parse(b"\r\n".join([b"GET / HTTP/1.1", *lines]), NAMES, HeadLimits())
         except MessageRefused as refused:
             return refused.status
         assert parse is parse_request or FORWARD in found.captured

@@ -4,7 +4,7 @@ import pytest
 from ngh2 import NeverIndexedHeader
 
 from smartgw.transport import headers, http2_fields
-from smartgw_hosts.http.heads import Bounds, HeaderClassifier, MessageRefused, RequestHead
+from smartgw_hosts.http.heads import HeaderClassifier, HeadLimits, MessageRefused, RequestHead
 
 Fields = tuple[tuple[bytes, bytes], ...]
 REST = ((b"user-agent", b"test"), (b"accept", b"*/*"), (b"cookie", b"a=1"), (b"cookie", b"b=2"))
@@ -17,7 +17,7 @@ def section(method: bytes = b"GET", path: bytes = b"/a?b", host: bytes = b"shop.
 
 def outcome(fields: Fields, names: HeaderClassifier, done: bool) -> object:
     try:
-        head = http2_fields.read_request(fields, done, names, Bounds(target=100))
+        head = http2_fields.read_request(fields, done, names, HeadLimits(target=100))
     except MessageRefused as refused:
         return refused.status, refused.reason
     return [getattr(head, name) for name in RequestHead.__slots__]
@@ -47,7 +47,7 @@ def test_a_request_whose_fields_are_known(fields: Fields, done: bool) -> None:
     http2_fields._sections.clear()
     first = outcome(fields, headers.request_names(()), done)
     known = headers.request_names(())
-    http2_fields.read_request(section(path=b"/"), True, known, Bounds())
+    http2_fields.read_request(section(path=b"/"), True, known, HeadLimits())
     assert outcome(fields, known, done) == first
 
 

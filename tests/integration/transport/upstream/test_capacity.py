@@ -19,7 +19,7 @@ from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import ExchangePool, Pools
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import Gateway, parse
 from tests.support.gateway import identity_of
@@ -76,7 +76,7 @@ class Room:
         loop = asyncio.get_running_loop()
         settings = Settings.model_validate(SETTINGS)
         self.port = port
-        self.pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda _: None)
+        self.pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda _: None)
         handler: Any = Handler(self.pools)
         self.pools.handler = handler
         dialer: Any = self.pools.dialer

@@ -17,7 +17,7 @@ from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.peer_pool import INITIAL_DIAL_WINDOW, DialWindow, PeerPools
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import Gateway, parse
 from smartgw_hosts.protocol.challenge import Proof, Verdict
@@ -239,7 +239,7 @@ class Connecting(Pools):
                 self.handler,
                 loop,
                 self.deadlines,
-                Bounds(),
+                HeadLimits(),
                 headers.peer_response_names(),
                 handshake=None,
                 on_proof=lambda *_: None,

@@ -20,7 +20,7 @@ from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed, Dialer
 from smartgw.transport.upstream.tls_client import TlsClient
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from tests.support.servers import PATIENCE
 from tests.support.tls import trusting, write_certificate
@@ -125,7 +125,7 @@ async def refusal(serve: Serve, pinned: bytes | None) -> str:
             "upstream": {"connect_timeout": 20.0},
         }
     )
-    dialer = Dialer(settings, loop, DeadlineChecker(loop, 1.0), Bounds(), lambda: None)
+    dialer = Dialer(settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda: None)
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
     dialer.handler = handler
     async with await listening(serve, None) as server:

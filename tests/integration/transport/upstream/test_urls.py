@@ -15,7 +15,7 @@ from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.pool import Pools
 from smartgw.transport.upstream.url_health import UrlHealth
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.resolver import CachingResolver
 from tests.support.tcp_servers import stop_listening
@@ -58,7 +58,7 @@ async def test_only_judged_addresses_of_a_name_are_dialed() -> None:
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = UpstreamUrl(False, "far.test", server.sockets[0].getsockname()[1])
     pools = Pools(
-        Settings.model_validate(SETTINGS), loop, DeadlineChecker(loop, 1.0), Bounds(), print
+        Settings.model_validate(SETTINGS), loop, DeadlineChecker(loop, 1.0), HeadLimits(), print
     )
     handler: Any = SimpleNamespace(counters=Counters(), flush_queue=FlushQueue(loop))
     pools.handler = handler

@@ -14,7 +14,11 @@ def test_every_row_is_tried() -> None:
     """6: each sequence is tested against the core, a real Valkey or real sockets."""
     rows = set(re.findall(r"^(R[0-9]+)\t", ROWS.read_text(), re.MULTILINE))
     named: set[str] = set()
-    for path in (*TESTS.glob("*/proxy/limits/*.py"), *TESTS.glob("*/proxy/test_*limit*")):
+    for path in (
+        *TESTS.glob("*/proxy/limits/*.py"),
+        TESTS / "unit/base/test_client_key.py",
+        *TESTS.glob("*/proxy/test_*limit*"),
+    ):
         named.update(re.findall(r"\bR[0-9]{2}\b", path.read_text()))
     assert len(rows) == 16
     assert rows - OF_THE_DNS_API <= named

@@ -12,13 +12,13 @@ from smartgw.base.settings.core import TimeoutsConfig
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.headers import request_names
 from smartgw.transport.upgrade import Relay
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 
 
 @pytest.fixture
 def listening() -> Mock:
     """Return a mock listener whose handler does nothing."""
-    made = Mock(deadlines=TimeoutsConfig(), bounds=Bounds(), retiring=False)
+    made = Mock(deadlines=TimeoutsConfig(), bounds=HeadLimits(), retiring=False)
     made.loop.time.return_value = 0.0
     made.address.return_value = Mock(hsts=None, link=None, trusted=False)
     made.handler.request_names = request_names(())

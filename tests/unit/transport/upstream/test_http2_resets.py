@@ -15,7 +15,7 @@ import ngh2
 from ngh2.events import StreamClosed
 
 from smartgw.transport.upstream.tunnel_pool import TunnelClient
-from smartgw_hosts.http.heads import Bounds
+from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_session import StreamTransport
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.tunnel.http2_app import AppSession, AppStream
@@ -49,7 +49,7 @@ class Wire:
 
     def tunnel(self, resets: int | None) -> TunnelClient:
         """Set up the connection as a tunnel to a host with the given reset limit."""
-        opened = Mock(loop=self.loop, bounds=Bounds(), keep=5.0, deadlines=Mock(answer=2.0))
+        opened = Mock(loop=self.loop, bounds=HeadLimits(), keep=5.0, deadlines=Mock(answer=2.0))
         opened.handler.flush_queue = self.flushes
         opened.hand_over.return_value = self.transport
         self.client = TunnelClient(opened, Mock(), Mock(resets=resets), WindowBudget(), b"{}", 100)
