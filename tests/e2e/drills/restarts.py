@@ -1,9 +1,9 @@
-"""Every bus server and every gateway of three clusters is restarted in turn, under load and writes.
+"""Restarts every NATS server and gateway of three clusters, one at a time, under load.
 
-`python -m tests.e2e.drills.restarts [--rounds 1] [--clients 2]`. Bus servers are killed and started
-again, gateways hand over to the next generation. Prints how many requests were lost, how many
-writes were acknowledged and are still there, and whether all gateways have one digest; exit code 1
-when something is missing.
+`python -m tests.e2e.drills.restarts [--rounds 1] [--clients 2]` kills and restarts the NATS servers
+and has the gateways hand over to new generations while writes continue. It prints how many requests
+were lost, how many acknowledged writes survived, and whether all gateways have the same digest. It
+exits with 1 if anything was lost.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ LABEL = "everywhere"
 
 
 class Writer:
-    """Decides about one app after the other, as a gateway would, on a thread of its own."""
+    """Continuously updates apps in the shared state from a thread, as a gateway would."""
 
     def __init__(self, servers: Sequence[str]) -> None:
         self._servers = servers
@@ -44,7 +44,7 @@ class Writer:
         self._thread.start()
 
     def stop(self) -> None:
-        """End it, and keep the digest of the state that it ended with."""
+        """Stop writing and record the digest of the final state."""
         self._done.set()
         self._thread.join()
 
@@ -63,14 +63,14 @@ class Writer:
                 self.stored[app_id] = number + 1
                 number += 1
             await asyncio.sleep(0.01)
-        while not gateway.store.live:  # noqa: ASYNC110 - it has no event
+        while not gateway.store.live:  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0.05)
         await asyncio.sleep(1.0)
         desired = gateway.store.state
         self.digest = desired.digest
         for app_id, limit in self.stored.items():
             app = get_app(desired, app_id)
-            # A write that was refused for want of an answer may have been stored after all.
+            # A write that timed out may have been stored anyway.
             assert app is not None, app_id
             assert app.limit is not None, app_id
             assert app.limit >= limit, app_id
@@ -78,7 +78,7 @@ class Writer:
 
 
 class One:
-    """One cluster: its gateway's generations, its host, and who asks for its app."""
+    """One cluster with its gateway generations, its host and its load generator."""
 
     def __init__(self, number: int, servers: NatsCluster, args: argparse.Namespace) -> None:
         self.cluster = Cluster(f"c{number}", servers.all[number])
@@ -106,7 +106,7 @@ class One:
 
     @property
     def gateway(self) -> Gateway:
-        """The generation that serves."""
+        """The generation that is currently serving."""
         return self.generations[-1]
 
     def readiness(self) -> dict[str, Any]:
@@ -114,20 +114,20 @@ class One:
         return found
 
     def hand_over(self) -> None:
-        """Start the next generation, and wait until the one before has ended."""
+        """Start the next generation and wait for the previous one to exit."""
         before = self.gateway
         self.generations.append(Successor(before).start())
         self.cluster.gateways = [self.gateway]
         assert exit_code(before, 30.0) == 0
 
     def finish(self) -> dict[str, Any]:
-        """End the load and return what became of it."""
+        """Stop the load and return its results."""
         self.load.tell()
         self._following.join()
         return self.load.now
 
     def stop(self) -> None:
-        """End everything."""
+        """Stop all processes."""
         self.load.process.kill()
         self.load.process.communicate()
         self.cluster.gateways = []
@@ -137,7 +137,7 @@ class One:
 
 @contextlib.contextmanager
 def clusters(args: argparse.Namespace) -> Iterator[tuple[NatsCluster, list[One]]]:
-    """Three of them, on three servers that form one bus."""
+    """Run three gateway clusters on a three-server NATS cluster."""
     servers = NatsCluster()
     made: list[One] = []
     try:
@@ -151,12 +151,12 @@ def clusters(args: argparse.Namespace) -> Iterator[tuple[NatsCluster, list[One]]
 
 
 def followed(all_of_them: list[One]) -> bool:
-    """Whether every gateway hears of every change."""
+    """Return whether every gateway is receiving state changes."""
     return all(one.readiness()["degraded"] == [] for one in all_of_them)
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
-    """Return the figure and whether nothing is missing."""
+    """Return a summary and whether nothing was lost."""
     with clusters(args) as (servers, made):
         writer = Writer(servers.servers)
         try:
@@ -193,7 +193,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("restarts", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--clients", type=int, default=2, help="of each kind, for each gateway")

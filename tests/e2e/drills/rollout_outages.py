@@ -1,7 +1,8 @@
-"""Rollouts while their leader is killed or the state is away, and beside many plain writes.
+"""Runs rollouts while the leader is killed, NATS is down, or many other writes occur.
 
-`python -m tests.e2e.drills.rollout_outages [TIMES]`. A reader of the bucket notes what each step
-tells each gateway. Ends with how many rollouts ended as their events say.
+`python -m tests.e2e.drills.rollout_outages [TIMES]` reads the bucket's history to see what each
+step assigned to each gateway. It reports how many rollouts ended in the state that their events
+imply.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ Outage = Callable[[Sequence[Gateway], Rolling, str], float]
 
 
 def kill_leader(gateways: Sequence[Gateway], rollout: Rolling, leader: str) -> float:
-    """Return the seconds until another one led."""
+    """Kill the leader and return the seconds until another gateway takes over."""
     (victim,) = (gateway for gateway in gateways if name_of(gateway) == leader)
     rollout.gateway = next(gateway for gateway in gateways if gateway is not victim)
     victim.kill()
@@ -57,7 +58,7 @@ def kill_leader(gateways: Sequence[Gateway], rollout: Rolling, leader: str) -> f
 
 
 def kill_state(gateways: Sequence[Gateway], rollout: Rolling, leader: str) -> float:
-    """Return the seconds from its return until all gateways write again."""
+    """Restart NATS and return the seconds until all gateways can write again."""
     cluster = gateways[0].cluster
     cluster.nats.kill()
     time.sleep(random.uniform(0.5, 2))
@@ -70,14 +71,14 @@ def kill_state(gateways: Sequence[Gateway], rollout: Rolling, leader: str) -> fl
 
 
 async def keep_history(url: str) -> None:
-    """Have the bucket keep all versions of a rollout's head."""
+    """Configure the bucket to keep every version of a rollout's head record."""
     async with await nats.connect(url) as client:
         config = (await client.jetstream().stream_info("KV_smartgw")).config
         await client.jetstream().update_stream(config, max_msgs_per_subject=64)
 
 
 async def contradictions(url: str, rollout_id: str, names: Sequence[str]) -> int:
-    """Return how often a stored step has told a gateway another thing than before, or went back."""
+    """Count the stored steps that changed a gateway's assignment or moved backward."""
     key, found = piece_key(rollout_id, HEAD_PIECE), 0
     told: dict[int, list[int]] = {}
     async with await nats.connect(url) as client:
@@ -94,7 +95,7 @@ async def contradictions(url: str, rollout_id: str, names: Sequence[str]) -> int
 def disturbed(
     gateways: Sequence[Gateway], app: str, outage: Outage, number: int
 ) -> tuple[bool, float]:
-    """Have an outage follow one act. Return whether the end is right, and the outage's figure."""
+    """Trigger an outage after one action. Return the outcome's correctness and recovery time."""
     acquainted(gateways)
     register(gateways[0], app)
     rollout = Rolling(gateways[0], WAVES, rules={app: marked("new")})
@@ -119,7 +120,7 @@ def disturbed(
 
 
 def beside(gateways: Sequence[Gateway]) -> bool:
-    """Return whether two rollouts complete while plain writes go on, 1,000 at least."""
+    """Return whether two rollouts complete during at least 1,000 ordinary writes."""
 
     def roll(number: int) -> float:
         begun = time.monotonic()
@@ -127,7 +128,7 @@ def beside(gateways: Sequence[Gateway]) -> bool:
         rollout.act("start")
 
         def is_complete() -> bool:
-            rollout.act("promote")  # refused unless the rollout is paused
+            rollout.act("promote")  # rejected unless the rollout is paused
             return bool(rollout.shown()["state"] == "complete")
 
         wait_until(is_complete, 120, rollout.shown)
@@ -153,7 +154,7 @@ def beside(gateways: Sequence[Gateway]) -> bool:
 
 
 def main(times: int = 20) -> int:
-    """Return 1 if a rollout ended wrongly, or was without a leader for 10 s."""
+    """Return 1 if a rollout ended incorrectly or had no leader for 10 s."""
     with Nats(jetstream=True) as server:
         cluster = Cluster(nats=server)
         try:

@@ -1,8 +1,8 @@
-"""Do Knot, BIND, NSD and PowerDNS follow three gateways, and answer as they do from files?
+"""Checks that Knot, BIND, NSD and PowerDNS stay in sync as secondaries of three gateways.
 
-`python -m tests.e2e.drills.secondaries [--zones 500] [--changes 1000] [--signed]`. Each change sets
-or deletes 1 to 1,000 records, at any gateway. With `--signed`, BIND's validators judge all zones
-and the answers of all five servers.
+`python -m tests.e2e.drills.secondaries [--zones 500] [--changes 1000] [--signed]` makes changes of
+1 to 1,000 records on any gateway, then compares each secondary's answers with those it gives from
+zone files. With `--signed`, BIND's validators check all zones and the answers of all five servers.
 """
 
 import argparse
@@ -40,7 +40,7 @@ _PROOFS = (dns.rdatatype.NSEC, dns.rdatatype.DS)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill; 0 if all was in time and right."""
+    """Run the drill and return 0 if all changes arrived correctly and in time."""
     parser = argparse.ArgumentParser("secondaries")
     parser.add_argument("--zones", type=int, default=500)
     parser.add_argument("--changes", type=int, default=1_000)
@@ -69,7 +69,7 @@ def _change(rig: Primaries, zones: Sequence[Generated], count: int) -> bool:
         chance = random.Random(writer)
         for number in range(writer, count, WRITERS):
             origin = chance.choice(origins[writer::WRITERS])
-            # Pairs of records, so that 1,000 fit into one request.
+            # Use pairs of records so that 1,000 fit into one request.
             pairs = chance.sample(range(500), int(1_000 ** chance.random()) // 2)
             rdatas = {f"n{n}": chance.choice(([f"a{number}", f"b{number}"], None)) for n in pairs}
             changes = [
@@ -126,14 +126,14 @@ def _compare(rig: Primaries, zones: Sequence[Generated]) -> bool:
 
 
 def _is_hidden_ds(zones: Sequence[Generated], name: str, rdtype: str) -> bool:
-    """Whether it asks for a DS below a delegation, which PowerDNS answers wrongly in two ways."""
+    """Return whether this queries a DS below a delegation, which PowerDNS answers wrongly."""
     key = wire(name).lower()
     zone = master.read(next(one.text for one in zones if key.endswith(wire(one.origin))))
     return rdtype == "DS" and zone.match(key).fit is MatchKind.CUT and zone.match(key).key != key
 
 
 def _same_bytes(packet: bytes, *ports: int) -> bool:
-    """Whether servers give the same complete response. That saves parsing most of them."""
+    """Return whether the servers send identical complete responses, which avoids parsing."""
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         sock.settimeout(PATIENCE)
         for port in ports:
@@ -173,7 +173,8 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
             if _is_final(answer) and not at_parent:
                 final.append((zone.origin, name, rdtype))
                 continue
-            # A resolver cannot follow it, so the other servers say which proofs it needs.
+            # A resolver cannot follow this answer, so compare its proofs with those of the other
+            # servers.
             for section in (answer.answer, answer.authority):
                 for rrsig in (rrset for rrset in section if rrset.covers):
                     signed = answer.find_rrset(section, rrsig.name, rrsig.rdclass, rrsig.covers)
@@ -201,7 +202,7 @@ def _validate(rig: Primaries, zones: Sequence[Generated], anchors: Mapping[str, 
 
 
 def _verifies(signed: dns.rrset.RRset, rrsig: dns.rrset.RRset, keys: dns.rrset.RRset) -> bool:
-    """RFC 4035 5.3.2. By itself, dnspython refuses a name `*.a.z` that the wildcard `*.z` made."""
+    """Verify per RFC 4035 5.3.2. dnspython alone rejects `*.a.z` synthesized from `*.z`."""
     owner, labels = signed.name, rrsig[0].labels + 1
     if labels < len(owner):
         owner = dns.name.Name((b"*", *owner.labels[-labels:]))
@@ -213,24 +214,24 @@ def _verifies(signed: dns.rrset.RRset, rrsig: dns.rrset.RRset, keys: dns.rrset.R
 
 
 def _has_hidden_cut(zone: Zone) -> bool:
-    """Whether it has NS below a delegation, for which PowerDNS makes up an unsigned NSEC."""
+    """Return whether a zone has NS below a delegation, where PowerDNS adds an unsigned NSEC."""
     return any(entry.get(NS) and zone.match(key).key != key for key, entry in zone.entries.items())
 
 
 def _is_odd(place: Match) -> bool:
-    """Whether it is an empty wildcard or one with a DNAME, which Knot and BIND prove wrongly."""
+    """Return whether a wildcard is empty or has a DNAME. Knot and BIND prove these wrongly."""
     return place.key.startswith(ASTERISK) and bool(not place.entry.rrsets or place.entry.get(DNAME))
 
 
 def _is_starred(steps: Sequence[LookupStep]) -> bool:
-    """Whether the wildcard `*.z` answers for the very name `*.a.z`. Knot 3.2 omits that proof."""
+    """Return whether `*.z` answers for the literal name `*.a.z`. Knot 3.2 omits that proof."""
     return any(
         one.place.fit is MatchKind.WILDCARD and one.name.startswith(ASTERISK) for one in steps
     )
 
 
 def _loops(catalog: Catalog, name: str, rdtype: str) -> bool:
-    """Whether it asks for a wildcard's CNAME in a loop. PowerDNS follows that, to a SERVFAIL."""
+    """Return whether this queries a looping wildcard CNAME, which PowerDNS makes a SERVFAIL."""
     found = catalog.lookup_wire(wire(name), A)
     if rdtype != "CNAME" or found.steps[0].place.fit is not MatchKind.WILDCARD or not found.answer:
         return False
@@ -238,7 +239,7 @@ def _loops(catalog: Catalog, name: str, rdtype: str) -> bool:
 
 
 def _is_final(answer: dns.message.Message) -> bool:
-    """Whether an answer ends in its zone: it is no referral, loop or alias to elsewhere."""
+    """Return whether an answer is final rather than a referral, loop or external alias."""
     return any(rrset.rdtype == dns.rdatatype.SOA for rrset in answer.authority) or (
         bool(answer.answer) and answer.question[0].rdtype == answer.answer[-1].covers
     )

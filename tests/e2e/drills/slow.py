@@ -1,11 +1,12 @@
-"""Clients that are slow on purpose, and crowds of silent ones: who else notices?
+"""Measures how deliberately slow clients and many idle connections affect other traffic.
 
-`python -m tests.e2e.drills.slow [--slow 400] [--idle 20000] [--seconds 80] [--workers 3]
-[--short]`. slowhttptest sends slow heads and bodies and reads slowly; connections from 40 addresses
-say nothing, or nothing more after one request. Prints how many were not closed by their deadlines,
-memory, and the latency of others; exit code 1 when it was too much.
+In `python -m tests.e2e.drills.slow [--slow 400] [--idle 20000] [--seconds 80] [--workers 3]
+[--short]`, slowhttptest sends slow heads and bodies and reads slowly, while connections from 40
+addresses stay idle from the start or after one request. The drill prints how many outlived their
+timeouts, the memory use and the latency of normal traffic, and exits with 1 if a limit is exceeded.
 
-They cost the client that measures some of its time, so they attack another gateway first.
+The attack also slows down the measuring client, so the baseline is taken while a different gateway
+is attacked.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from tests.support.upstreams import Connection
 
 MOST_RATIO = 1.2
 IDLE_KIB = 6.0
-"""Of a connection that says nothing; what the kernel holds is not the gateway's."""
+"""Memory allowed per idle connection, excluding kernel buffers."""
 SLOW_KIB = 384.0
-"""Of a connection that is slow: what was read of an answer and cannot be written."""
+"""Memory allowed per slow connection, for response data that cannot be written yet."""
 _ADDRESSES = 40
 _PIECES, _PIECE = 256, b"x" * (1 << 14)
 _PIECE_SECONDS = 0.25
@@ -42,8 +43,7 @@ _MODES = {
 
 
 def app(connection: Connection) -> None:
-    """Reads bodies as they come, and streams more than fits anywhere; not all of it at once, for
-    that would be a load of its own."""
+    """Read request bodies and stream an oversized response, paced to keep the load low."""
     while True:
         connection.read_body(connection.head())
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % (_PIECES * len(_PIECE)))
@@ -62,7 +62,8 @@ def attack(
         mode: subprocess.Popen(
             [
                 *(binary, *options, "-c", str(count), "-r", "50", "-l", str(seconds), "-v", "1"),
-                # As a proxy the gateway gets the app's hostname in an absolute-form target.
+                # With the gateway as its proxy, slowhttptest sends the app's hostname in an
+                # absolute-form target.
                 *("-u", f"http://{host.hostname}/", "-d", f"127.0.0.1:{gateway.port}"),
             ],
             stdout=subprocess.PIPE,
@@ -77,7 +78,7 @@ def attack(
 def attacked(
     gateway: Gateway, host: Host, many: Many, paced: Paced, seconds: int, slow: int, peak: Peak
 ) -> Phase:
-    """Attack this gateway; return how the others were served meanwhile."""
+    """Attack a gateway and return the results of normal traffic during the attack."""
     paced.phase()
     attacks = attack(gateway, host, slow, seconds)
     try:
@@ -96,14 +97,14 @@ def attacked(
 
 
 def closed(output: str) -> str:
-    """What slowhttptest says became of its connections."""
+    """Extract the final connection counts from slowhttptest's output."""
     plain = re.sub(r"\x1b\[[0-9;]*[A-Za-z]", "", output)
     found = re.findall(r"(?m)^\s*(pending|connected|error|closed):\s+(\d+)", plain)
     return " ".join(f"{name} {count}" for name, count in found[-4:]) or plain[-300:]
 
 
 def drill(args: argparse.Namespace) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether the result is within the limits."""
     cluster = Cluster(enrolled=8)
     paced = many = None
     try:
@@ -164,7 +165,7 @@ def drill(args: argparse.Namespace) -> tuple[str, bool]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("slow", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--slow", type=int, default=400, help="connections of each slow kind")
     parser.add_argument("--idle", type=int, default=20_000)
@@ -182,7 +183,8 @@ def main(argv: Sequence[str]) -> int:
         args.keepalive = 10.0
         args.before = 4.0
     files = many_files()
-    # Each process of a gateway has half of its descriptors for clients, and we have ours.
+    # Each gateway process reserves half of its descriptors for clients, and this process has its
+    # own limit.
     room = (connection_limits(files, files)[0] - 300) * args.workers - 3 * args.slow
     if (fits := min(args.idle, room, files - 600)) < args.idle:
         print(f"a process may have {files} descriptors: {fits} idle connections")

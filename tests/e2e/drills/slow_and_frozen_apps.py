@@ -1,9 +1,8 @@
-"""Slow apps, apps that end, and whoever stands still: who answers then (contract 3.7, 5.1).
+"""Tests slow apps, restarting apps and frozen processes (contract 3.7, 5.1).
 
-`python -m tests.e2e.drills.slow_and_frozen_apps [slow] [frozen] [restarts] [--reads 1000]
-[--seconds 20] [--restarts 50]`. Each prints its figure; the last line is that of the last one. Exit
-code 1 when a request failed that need not have, a write came twice, or a slow read ran more than
-once.
+Run it with `python -m tests.e2e.drills.slow_and_frozen_apps [slow] [frozen] [restarts] [--reads
+1000] [--seconds 20] [--restarts 50]`. Each part prints its own result. The drill exits with 1 if a
+request failed unnecessarily, a write arrived twice, or a slow read ran more than once.
 """
 
 from __future__ import annotations
@@ -38,9 +37,9 @@ from tests.support.upstreams import Connection, Request, Upstream, each
 IDS = ("c1", "c2", "c3")
 OWNER = "c2"
 MOST_SECONDS = 5.0
-"""That a read may take while a host, a gateway or a whole cluster stands still."""
+"""The longest that a read may take while a host, gateway or cluster is frozen."""
 STILL = 12.0
-"""Seconds for which they do."""
+"""How long each freeze lasts, in seconds."""
 
 
 @dataclass
@@ -54,11 +53,11 @@ class Asked:
     cluster: str
     body: str
     cut: bool
-    """Whether the head of an answer came, but not all of its body."""
+    """Whether the response head arrived but the body was incomplete."""
 
 
 async def ask(at: tuple[str, int], hostname: str, method: str, target: str) -> Asked:
-    """Send one request on a connection of its own; status 0 when there is no answer."""
+    """Send one request on a new connection. The status is 0 if there is no response."""
     begun, status, fields, body = time.monotonic(), 0, dict[str, str](), b""
     with contextlib.suppress(OSError, EOFError, TimeoutError):
         async with asyncio.timeout(90):
@@ -77,7 +76,7 @@ async def ask(at: tuple[str, int], hostname: str, method: str, target: str) -> A
 
 @dataclass
 class Load:
-    """Clients that read and write all the time, each request with a target of its own."""
+    """Clients that continuously send reads and writes, each with a unique target."""
 
     places: Sequence[tuple[str, int]]
     hostname: str
@@ -87,7 +86,7 @@ class Load:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Ask while the block lasts, and await what is under way at its end."""
+        """Send requests for the duration of the block, then wait for those still in flight."""
         thread = threading.Thread(target=lambda: asyncio.run(self._run()))
         thread.start()
         try:
@@ -112,7 +111,7 @@ class Load:
 
 
 def twice(requests: Sequence[Request]) -> list[str]:
-    """The writes that came more than once."""
+    """Return the writes that arrived more than once."""
     came = Counter(r.raw_target.decode() for r in requests if r.method == "POST")
     return [target for target, count in came.items() if count > 1]
 
@@ -121,7 +120,7 @@ def twice(requests: Sequence[Request]) -> list[str]:
 
 
 def slow(args: argparse.Namespace) -> int:
-    """So many reads of so many seconds, at all gateways, for apps that every cluster has."""
+    """Send slow reads through all gateways to apps that have hosts in every cluster."""
 
     def work(connection: Connection, request: Request) -> None:
         time.sleep(args.seconds)
@@ -152,11 +151,11 @@ def slow(args: argparse.Namespace) -> int:
     return int(statuses[200] < args.reads or more > 0)
 
 
-# ---- whoever stands still ----
+# ---- frozen processes ----
 
 
 def frozen(_: argparse.Namespace) -> int:
-    """A host, the gateway and all of the owner's cluster, one after the other, under load."""
+    """Freeze a host, the gateway, and then the entire owner cluster, under load."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         settings = {**DEFAULT_TIMEOUTS, "rate_limits": {"requests": 1_000_000}}
         clusters = stack.enter_context(Federation(Path(folder), IDS, settings=settings))
@@ -221,11 +220,11 @@ def _report(name: str, load: Load, upstreams: Sequence[Upstream]) -> int:
     return len(failed) + len(late) + len(again)
 
 
-# ---- apps that end ----
+# ---- restarting apps ----
 
 
 class App(Server):
-    """An app in a process of its own, which writes down what it begins."""
+    """An app in its own process that logs each request it starts."""
 
     def command(self) -> list[str]:
         return [
@@ -241,12 +240,12 @@ class App(Server):
 
     @property
     def begun(self) -> set[str]:
-        """The targets of all requests that it has begun."""
+        """The targets of all requests that the app has started."""
         return set(self.log().split())
 
 
 def restarts(args: argparse.Namespace) -> int:
-    """An app that is killed and started again and again, while its sidecar stays."""
+    """Repeatedly kill and restart an app while its sidecar keeps running."""
     cluster = Cluster()
     steady, ending = App(), App()
     with ExitStack() as stack:
@@ -269,7 +268,7 @@ def restarts(args: argparse.Namespace) -> int:
                 time.sleep(0.2)
         served = len(ending.begun)
         failed = [one for one in load.asked if one.status != 200]
-        # The app writes head and body one after the other, and may end between the two.
+        # The app writes the head and body separately and may be killed in between.
         under_way = [one for one in failed if one.cut or '"upstream_reset"' in one.body]
         reads = sum(one.method == "GET" for one in under_way)
     others = len(failed) - len(under_way)
@@ -283,7 +282,7 @@ def restarts(args: argparse.Namespace) -> int:
 
 
 def serve(port: int) -> None:
-    """Answer on this port, and print each target when its request begins."""
+    """Serve on a port and print the target of each request as it starts."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"

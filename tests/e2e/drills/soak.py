@@ -1,9 +1,9 @@
-"""Does a gateway keep its size? Hosts come and go, clients break off, WebSockets open and end.
+"""Checks for resource leaks under host churn, aborted requests and WebSocket traffic.
 
-`python -m tests.e2e.drills.soak [--minutes 30] [--rate 200] [--workers 1] [--short]`. Samples
-memory, descriptors, tasks and connections, and looks at what is left once all have gone. Prints the
-figure last; exit code 1 when memory rises by 1 MB in 10 minutes or more, when something else rises,
-or when a request is lost.
+`python -m tests.e2e.drills.soak [--minutes 30] [--rate 200] [--workers 1] [--short]` samples
+memory, file descriptors, tasks and connections, and checks what remains after all activity stops.
+It prints its result last, and exits with 1 if memory grows by 1 MB or more per 10 minutes, another
+resource grows, or a request is lost.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.support.raw_http import InvalidResponse
 from tests.support.upstreams import HANDSHAKE, Connection, accept
 
 MOST_SLOPE = 1.0
-"""MB in 10 minutes."""
+"""The maximum memory growth in MB per 10 minutes."""
 _LARGE = b"x" * MIB
 _HOSTS = 12
 _HOST_SECONDS = 24.0
@@ -34,7 +34,7 @@ _HOST_SECONDS = 24.0
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """What a gateway holds: MiB, and numbers of things."""
+    """A gateway's resource usage. Memory is in MiB and the other fields are counts."""
 
     memory: float
     descriptors: float
@@ -49,7 +49,7 @@ NAMES = ("memory", "descriptors", "tasks", "connections", "upstream", "relays", 
 
 
 def sample(gateway: Gateway) -> Sample:
-    """Look at the gateway once."""
+    """Take one sample of the gateway's resource usage."""
     now = metrics(gateway)
     return Sample(
         resident(gateway) / MIB,
@@ -63,7 +63,7 @@ def sample(gateway: Gateway) -> Sample:
 
 
 def app(connection: Connection) -> None:
-    """A host's app: echoes WebSockets, is slow or long-winded where it is asked to be."""
+    """Echo WebSocket messages, and send slow or large responses on request."""
     while True:
         request = connection.head()
         if request.all("upgrade"):
@@ -79,7 +79,7 @@ def app(connection: Connection) -> None:
 
 
 class Life:
-    """What goes on around the gateway, in threads, until `stop`."""
+    """Generates host churn and client traffic in threads until `stop` is called."""
 
     def __init__(self, cluster: Cluster, gateway: Gateway) -> None:
         self._cluster = cluster
@@ -105,7 +105,7 @@ class Life:
             thread.start()
 
     def stop(self) -> None:
-        """End all of it."""
+        """Stop all threads and hosts."""
         self._over.set()
         for thread in self._threads:
             thread.join()
@@ -133,7 +133,7 @@ class Life:
         self._go(host)
 
     def _go(self, host: Host) -> None:
-        """One leaves in order, the next one dies."""
+        """Remove a host, alternating between a graceful exit and a crash."""
         if self.counts["hosts"] % 2:
             host.stop()
         else:
@@ -143,11 +143,11 @@ class Life:
 
     def _some_host(self) -> str:
         with self._lock:
-            # Not the one that goes next, nor the one that has just come.
+            # Skip the host that is removed next and the one that was just added.
             return random.choice(self._hosts[2:-2]).hostname
 
     def _visit(self) -> None:
-        """An ordinary request, which must be served."""
+        """Send a normal request, which must succeed."""
         self.counts["visits"] += 1
         target = random.choice(("/", "/slow", "/large"))
         answer = self._gateway.request(self._some_host(), target)
@@ -155,7 +155,7 @@ class Life:
             self.wrong.append(f"visit: {answer.head[:60]!r}")
 
     def _abort(self) -> None:
-        """A client that goes away in the middle of something."""
+        """Disconnect in the middle of an exchange."""
         self.counts["aborts"] += 1
         host = self._some_host()
         what = random.choice(
@@ -177,7 +177,7 @@ class Life:
             client.close()
 
     def _websocket(self) -> None:
-        """A tunnel that echoes, and ends one way or another."""
+        """Open an echoing WebSocket and close it in one of several ways."""
         self.counts["websockets"] += 1
         client = self._gateway.downstream()
         client.send(HANDSHAKE.format(hostname=self._some_host()).encode())
@@ -201,7 +201,7 @@ class Life:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """`slope` in MB in 10 minutes; `faults` says what was not as it must be."""
+    """The memory growth in MB per 10 minutes, the traffic results, and any failures."""
 
     slope: float
     phase: Phase
@@ -209,7 +209,7 @@ class Outcome:
 
 
 def judge(samples: Sequence[tuple[float, Sample]], first: Sample, last: Sample) -> list[str]:
-    """What is not flat. `first` was before anybody came, `last` after all have gone."""
+    """Return the resources that grew. `first` and `last` are sampled before and after the load."""
     faults = []
     third = max(1, len(samples) // 3)
     for number, name in enumerate(NAMES[1:], 1):
@@ -224,14 +224,14 @@ def judge(samples: Sequence[tuple[float, Sample]], first: Sample, last: Sample) 
 
 
 def slope(samples: Sequence[tuple[float, Sample]]) -> float:
-    """MB that memory rises by in 10 minutes, by least squares."""
+    """Return the memory growth in MB per 10 minutes, using a least-squares fit."""
     at = [seconds for seconds, _ in samples]
     found = linear_regression(at, [one.memory for _, one in samples])
     return found.slope * 600 * MIB / 1e6
 
 
 def drill(args: argparse.Namespace) -> Outcome:
-    """Let everything go on for a while, then end it and look at what is left."""
+    """Run the workload, stop it, and check which resources remain in use."""
     seconds = args.minutes * 60
     cluster = Cluster(enrolled=3 * _HOSTS + 4)
     paced = None
@@ -249,7 +249,7 @@ def drill(args: argparse.Namespace) -> Outcome:
             while (passed := time.monotonic() - start) < seconds:
                 time.sleep(min(args.every, seconds - passed))
                 now = time.monotonic() - start
-                if now > seconds / 6:  # until then everything is there for the first time
+                if now > seconds / 6:  # skip the warm-up period
                     samples.append((now, sample(gateway)))
                     if args.trace:
                         print(f"{now:.0f} s", samples[-1][1], life.counts, flush=True)
@@ -268,7 +268,7 @@ def drill(args: argparse.Namespace) -> Outcome:
         if life.wrong:
             faults.append(f"{len(life.wrong)} wrong, as {life.wrong[:3]}")
         rise = slope(samples)
-        # Short runs show whether something is left behind, not slopes.
+        # Short runs can reveal leftover resources but not growth trends.
         if rise >= MOST_SLOPE and not args.short:
             faults.append(f"memory rises by {rise:.2f} MB in 10 minutes")
         print(f"before {first}\nafter {last}\n{life.counts}, gateway log:")
@@ -282,7 +282,7 @@ def drill(args: argparse.Namespace) -> Outcome:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("soak", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument("--rate", type=float, default=200.0, help="requests a second")

@@ -1,10 +1,10 @@
-"""Socket.IO with its defaults against two hosts: does each client keep its own?
+"""Checks that Socket.IO clients with default settings stick to one of two hosts.
 
-`python -m tests.e2e.drills.socketio`. Its sessions are in the memory of one process, and each
-begins with several requests. A cookie is tried with clients that keep cookies, as browsers do, an
-address with those that keep none; and for comparison, nothing. Packages come from npm into a
-temporary folder. Exit code 1 when one client too few connected; without Node.js or npm it says so
-and ends with 0.
+Socket.IO keeps sessions in process memory, and each session starts with several requests. `python
+-m tests.e2e.drills.socketio` tests cookie affinity with clients that store cookies, address
+affinity with clients that do not, and no affinity for comparison. npm packages are installed in a
+temporary directory. The drill exits with 1 if any sticky client fails to connect, and is skipped
+with exit code 0 without Node.js or npm.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ CLIENTS = 20
 
 
 def install(folder: Path) -> None:
-    """Put the scripts and what they need into a folder."""
+    """Copy the scripts to a directory and install their dependencies."""
     for script in SCRIPTS.iterdir():
         shutil.copy(script, folder)
     quiet = ("--no-audit", "--no-fund", "--loglevel=error")
@@ -37,7 +37,7 @@ def install(folder: Path) -> None:
 
 
 def serve(folder: Path, name: str) -> tuple[subprocess.Popen[str], int]:
-    """Start a server that says this name; return it with its port."""
+    """Start a server that identifies itself as `name`, and return it with its port."""
     port, parent = free_port(), os.getpid()
     process = subprocess.Popen(
         ["node", "server.js"],
@@ -53,7 +53,7 @@ def serve(folder: Path, name: str) -> tuple[subprocess.Popen[str], int]:
 
 
 def keep(gateway: Gateway, app: str, sticky: object) -> None:
-    """Have the app's callers kept so, and wait until they are."""
+    """Set the app's session affinity and wait until it is applied."""
     status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", {"sticky": sticky})
     assert status in (200, 201), body
     path = f"/api/v3/explain?host={app}.{BROWSER_DOMAIN}"
@@ -61,7 +61,7 @@ def keep(gateway: Gateway, app: str, sticky: object) -> None:
 
 
 def connected(folder: Path, *what: str) -> list[str | None]:
-    """Who answered each client, None for one that failed."""
+    """Return the server that answered each client, or None for a client that failed."""
     done = subprocess.run(
         ["node", "client.js", *what], cwd=folder, check=True, capture_output=True, text=True
     )
@@ -70,7 +70,7 @@ def connected(folder: Path, *what: str) -> list[str | None]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill; 0 if every client connected wherever callers are kept."""
+    """Run the drill and return 0 if every client connected when affinity was enabled."""
     if argv:
         print(__doc__, file=sys.stderr)
         return 2

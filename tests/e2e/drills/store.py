@@ -1,8 +1,9 @@
-"""The store of the counters killed, frozen, slow, emptied, demoted and full, under load (6.6).
+"""Kills, freezes, slows, empties, demotes and fills Redis under load (6.6).
 
-`python -m tests.e2e.drills.store [NAME...] [--seconds 10] [--short]`. Two gateways count together;
-one caller asks both for more than his limit all the time. Prints the figure last; exit code 1 when
-an app's request failed, waited, or the caller got more than each process's limit.
+In `python -m tests.e2e.drills.store [NAME...] [--seconds 10] [--short]`, two gateways share their
+counters while one caller constantly exceeds its limit on both. The drill prints its result last,
+and exits with 1 if an app request failed or was delayed, or the caller exceeded the per-process
+limit.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ GREEDY_APP = "greedy"
 
 
 class Greedy:
-    """A caller that asks every gateway in turn, and remembers when it was let in."""
+    """A caller that alternates between gateways and records when it was admitted."""
 
     def __init__(self, gateways: Sequence[Gateway], host: Host) -> None:
         self._gateways = gateways
@@ -44,11 +45,11 @@ class Greedy:
         self._thread.join(10)
 
     def most(self, since: float = 0.0) -> int:
-        """The most that were let in within one window that begins after `since`."""
+        """Return the most requests admitted in any window that starts after `since`."""
         times = [at for at in self.admitted if at >= since]
         first, most = 0, 0
         for last, at in enumerate(times):
-            # Our own clock reads a moment after theirs.
+            # Our timestamps are taken slightly later than the gateways'.
             while times[first] <= at - WINDOW + 0.02:
                 first += 1
             most = max(most, last - first + 1)
@@ -71,7 +72,7 @@ class Greedy:
 
 @dataclass
 class Outage:
-    """What is done to the store, and how it is undone."""
+    """A way to disrupt Redis, and how to undo it."""
 
     name: str
     begin_sync: Callable[[Valkey, Relay], object]
@@ -101,13 +102,13 @@ OUTAGES = (
 
 
 def emptied(valkey: Valkey) -> None:
-    """Restart it at once: it is there again, and knows nothing."""
+    """Restart Valkey immediately, so that it is available but empty."""
     valkey.kill()
     valkey.start()
 
 
 class Trial:
-    """Two gateways, a store that one of them reaches through a relay, and traffic."""
+    """Two gateways under load that reach Valkey through a relay."""
 
     def __init__(self, seconds: float, rate: float) -> None:
         self.seconds = seconds
@@ -142,7 +143,7 @@ class Trial:
 
 
 def run(trial: Trial, outage: Outage, before: Phase) -> tuple[str, bool]:
-    """One outage; returns its figure and whether it is good enough."""
+    """Run one outage and return a summary and whether it is within the limits."""
     began = time.monotonic()
     outage.begin_sync(trial.valkey, trial.relay)
     wait_until(trial.away)
@@ -172,7 +173,7 @@ def run(trial: Trial, outage: Outage, before: Phase) -> tuple[str, bool]:
 
 
 def drill(names: Sequence[str], seconds: float, rate: float) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether the result is within the limits."""
     trial = Trial(seconds, rate)
     try:
         before = trial.paced.during(seconds)
@@ -208,7 +209,7 @@ NAMES = (*(outage.name for outage in OUTAGES), "emptied")
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the drill and print its figure."""
+    """Run the drill and print the result."""
     parser = argparse.ArgumentParser("store", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("names", nargs="*", choices=[*NAMES, []], help="outages, all by default")
     parser.add_argument("--seconds", type=float, default=10.0, help="of each part")

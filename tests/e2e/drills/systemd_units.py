@@ -1,8 +1,8 @@
-"""The systemd units: does the gateway work with the system calls that its unit allows?
+"""Checks that the gateway works with only the system calls that its systemd unit allows.
 
-`python -m tests.e2e.drills.systemd_units`. systemd need not run: the drill puts the unit's filter
-in force as systemd does, with libseccomp, and starts a gateway with two workers and a sidecar below
-it. Two more generations take over, as in an upgrade and a rollback. Then the state is restored.
+`python -m tests.e2e.drills.systemd_units` does not need a running systemd. It applies the unit's
+filter with libseccomp, as systemd does, and starts a two-worker gateway and a sidecar under it. Two
+more generations take over, as in an upgrade and a rollback, and then the state is restored.
 """
 
 import ctypes
@@ -28,7 +28,7 @@ _ALLOW, _ERROR = 0x7FFF0000, 0x00050000
 
 
 def allowed(unit: Path) -> set[str]:
-    """The names of the system calls that a unit allows."""
+    """Return the names of the system calls that a unit allows."""
     found = calls("@default")
     lines = re.findall(r"^SystemCallFilter=(~?)(.+)$", unit.read_text(), re.MULTILINE)
     assert lines, f"{unit.name} has no filter"
@@ -39,7 +39,7 @@ def allowed(unit: Path) -> set[str]:
 
 
 def calls(name: str) -> set[str]:
-    """The system calls of a set such as @system-service, or the one of this name."""
+    """Expand a set such as @system-service, or a single name, into system call names."""
     if not name.startswith("@"):
         return {name}
     argv = ["systemd-analyze", "--no-pager", "syscall-filter", name]
@@ -49,14 +49,14 @@ def calls(name: str) -> set[str]:
 
 
 def become(unit: Path, argv: list[str]) -> None:
-    """Become a program that may use only the system calls that a unit allows."""
+    """Apply a unit's system call filter and exec a program."""
     names = allowed(unit)
     seccomp = ctypes.CDLL("libseccomp.so.2")
     seccomp.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(seccomp.seccomp_init(_ERROR | errno.EPERM))
     for name in names:
         number = seccomp.seccomp_syscall_resolve_name(name.encode())
-        # This machine or this library may not know the newest and the oldest.
+        # The kernel or libseccomp may not know very new or very old system calls.
         if number >= 0 and seccomp.seccomp_rule_add(rules, _ALLOW, number, 0):
             raise OSError(f"no rule for {name}")
     if seccomp.seccomp_load(rules):
@@ -65,12 +65,12 @@ def become(unit: Path, argv: list[str]) -> None:
 
 
 def below(unit: str, argv: Sequence[str]) -> list[str]:
-    """The command that starts another one below the filter of a unit."""
+    """Wrap a command so that it runs under a unit's filter."""
     return [sys.executable, "-m", __spec__.name, str(UNITS / unit), *argv]
 
 
 class UnitGateway(Gateway):
-    """A gateway that may do what smartgw@.service allows."""
+    """A gateway restricted by the filter of smartgw@.service."""
 
     def command(self) -> list[str]:
         return below("smartgw@.service", super().command())
@@ -81,14 +81,14 @@ class UnitSuccessor(UnitGateway, Successor):
 
 
 class UnitSidecar(Sidecar):
-    """A sidecar that may do what smartgw-host@.service allows."""
+    """A sidecar restricted by the filter of smartgw-host@.service."""
 
     def command(self) -> list[str]:
         return below("smartgw-host@.service", super().command())
 
 
 def main() -> int:
-    """Serve requests below both filters; 0 if all were answered and all ended in order."""
+    """Serve requests under both filters. Return 0 if all succeed and shutdown is clean."""
     with ExitStack() as stack:
         nats = stack.enter_context(Nats(jetstream=True))
         cluster, upstream = Cluster(nats=nats, enrolled=1), Upstream(serve)

@@ -1,7 +1,7 @@
-"""Transfers and signatures at size, after restarts and with wrong clocks.
+"""Tests zone transfers and DNSSEC signing at scale, after restarts and with clock skew.
 
-`python -m tests.e2e.drills.transfers [large] [cost] [flood] [alike] [expiry] [orders]`; by default
-all.
+Run it with `python -m tests.e2e.drills.transfers [large] [cost] [flood] [alike] [expiry] [orders]`.
+All parts run by default.
 """
 
 import json
@@ -42,14 +42,14 @@ READERS, ORDERS = 50, 20
 
 
 def _write(rig: Primaries, number: int, labels: str = "az", at: int = 0) -> int:
-    """Put one number at the start and the end of the zone. Return the serial."""
+    """Write the same number at the start and end of the zone, and return the serial."""
     record = {"type": "TXT", "ttl": 60, "rdata": [str(number)]}
     changes = [{"name": f"{label}.{ZONE}", **record} for label in labels]
     return int(rig.call("PATCH", ZONE, {"changes": changes}, at)["serial"])
 
 
 def large() -> bool:
-    """100,000 records while they are written, and for 50 secondaries at once."""
+    """Transfer 100,000 records during writes, and to 50 secondaries at once."""
     with primaries(1, {ZONE: LARGE}, ()) as rig, ThreadPoolExecutor(1) as pool:
         port, serial, began = rig.ports[0], _write(rig, 2), time.monotonic()
         reading = pool.submit(lambda: [transferred(port, ZONE, "dig") for _ in range(3)])
@@ -73,13 +73,13 @@ def large() -> bool:
 
 
 def _both(port: int) -> tuple[float, float]:
-    """The p99 of questions without transfers, and with them."""
+    """Return the p99 query latency without and with concurrent transfers."""
     until = time.monotonic() + 3
     alone = _p99(port, lambda: time.monotonic() < until)
     request = dns.message.make_query(ZONE, "AXFR")
     request.use_tsig(key_of("dig"))
     sockets = [socket.create_connection(("127.0.0.1", port)) for _ in range(READERS)]
-    # Real secondaries have their own machines, so these yield the processor at once.
+    # Real secondaries run on other machines, so run these at idle priority.
     argv = ["chrt", "--idle", "0", "cat"]
     readers = [subprocess.Popen(argv, stdin=s.fileno(), stdout=subprocess.DEVNULL) for s in sockets]
     for sock in sockets:
@@ -103,7 +103,7 @@ def _p99(port: int, goes_on: Callable[[], bool]) -> float:
 
 
 def cost() -> bool:
-    """A change of one record of 100,000, and the zone's memory with all its signatures."""
+    """Measure the cost of changing one of 100,000 records, and the signed zone's memory."""
     with primaries(1, {ZONE: SMALL}, ()) as rig:
         gateway, port = rig.gateways[0], rig.ports[0]
 
@@ -136,7 +136,7 @@ def _cpu(rig: Primaries) -> float:
 
 
 def flood() -> bool:
-    """Made-up names that fall between all 20,000 names of a zone, unsigned and signed in turns."""
+    """Query nonexistent names between all 20,000 names of a signed and an unsigned zone."""
     chance, zones = random.Random(1), ("plain.test.", "signs.test.")
     labels = [chance.randbytes(4).hex() for _ in range(20_000)]
     text = SMALL + "".join(f"{label} A 192.0.2.2\n" for label in labels)
@@ -167,7 +167,7 @@ def flood() -> bool:
 
 
 def alike() -> bool:
-    """Six gateways, one after a restart, and one whose clock is a day ahead."""
+    """Compare the signatures of six gateways, also after a restart and with a clock a day ahead."""
     with primaries(6, {ZONE: SMALL}, ()) as rig:
         rig.call("PUT", f"{ZONE}/dnssec")
         rig.settled(ZONE)
@@ -195,7 +195,7 @@ def alike() -> bool:
 
 
 def _is_valid(port: int, now: float) -> bool | None:
-    """Whether an answer of a server validates until its TTL is over. None without an answer."""
+    """Return whether a server's answer validates for its whole TTL, or None if it has none."""
     keys = ask(port, ZONE, "DNSKEY").answer
     answer = ask(port, f"www.{ZONE}", "MX", dnssec=True).answer
     if not keys or not answer:
@@ -216,7 +216,7 @@ class _LaterKnot(KnotFollower):
 
 
 def expiry() -> bool:
-    """Knot without gateways, started again on each of 40 days. EXPIRE is 14 days."""
+    """Restart Knot without gateways on each of 40 simulated days. EXPIRE is 14 days."""
     with primaries(1, {ZONE: SMALL}, [_LaterKnot]) as rig:
         rig.call("PUT", f"{ZONE}/dnssec")
         rig.settled(ZONE)
@@ -233,7 +233,7 @@ def expiry() -> bool:
 
 
 def orders() -> bool:
-    """Pebble asks only NSD, which loads changes every 6 s at most."""
+    """Order certificates while Pebble queries only NSD, which reloads at most every 6 s."""
     port = free_port()
 
     class SlowNsd(NsdFollower):

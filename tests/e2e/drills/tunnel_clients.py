@@ -1,9 +1,12 @@
-"""Clients of a host that dials a gateway: `python -m tests.e2e.drills.tunnel_clients PART`.
+"""Tests clients of a tunneled host: `python -m tests.e2e.drills.tunnel_clients PART`.
 
-`leave`: 10,000 give up their requests beside a download. `node`: 1,500 leave the documentation's
-host in JavaScript. `full`: 1,000 come while all streams are in use. `stalled`: a download beside
-ten that read nothing. `far`: a download and an upload over a long path, beside plain TCP. Prints
-the figure last, and fails when it misses the limit described in drills.toml.
+`leave`: 10,000 clients cancel their requests during a download.
+`node`: 1,500 clients disconnect from the JavaScript host in the documentation.
+`full`: 1,000 requests arrive while all streams are in use.
+`stalled`: a download runs next to ten clients that read nothing.
+`far`: a download and an upload over a high-latency path, compared with plain TCP.
+
+The drill prints its result last and fails if it misses the limit described in drills.toml.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from tests.support.upstreams import Connection, Upstream
 CLIENTS, AT_ONCE, PAUSE_SECONDS = 10_000, 60, 0.1
 CLIENTS_OF_NODE = 1_500
 PARTS, PART_SECONDS = 400, 0.1
-"""Of the download beside the clients that leave."""
+"""The chunk count and interval of the download that runs while clients disconnect."""
 ONE_WAY_SECONDS, BYTES_A_SECOND = 0.05, 20e6
 SIZE = 100_000_000
 LEAST_SHARE = 0.8
@@ -38,7 +41,7 @@ _PIECE = 65_536
 
 
 class App:
-    """Counts the requests that clients give up. `/slow` is a download of some time."""
+    """Counts the requests that clients cancel. `/slow` is a long-running download."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -63,7 +66,7 @@ class App:
 
 
 def leave() -> tuple[str, bool]:
-    """Have clients give up. Return the figure, and whether it is good."""
+    """Make clients cancel their requests. Return a summary and whether the check passed."""
     app, cluster = App(), Cluster(enrolled=1)
     try:
         gateway = cluster.gateway()
@@ -89,7 +92,7 @@ def _download(gateway: Gateway, host: TunneledHost) -> int:
 
 
 async def _leave(port: int, hostname: str, target: str, count: int) -> None:
-    """Have so many clients leave in the middle of their answers."""
+    """Disconnect `count` clients in the middle of their responses."""
     left = 0
 
     async def leave() -> None:
@@ -107,7 +110,7 @@ async def _leave(port: int, hostname: str, target: str, count: int) -> None:
 
 
 def node() -> tuple[str, bool]:
-    """Have clients leave a host on another HTTP/2 library. Return as `leave` does."""
+    """Disconnect clients from a host that uses Node's HTTP/2 library. Return as `leave` does."""
     example = node_example().replace("dial()\ndial()\n", "dial()\n")
     endless = "=> request.url === '/endless' ? response.write('x') : response.end("
     example = example.replace("=> response.end(", endless)
@@ -146,7 +149,7 @@ def node() -> tuple[str, bool]:
 
 
 def full() -> tuple[str, bool]:
-    """Use all streams of a host. Return the figure, and whether it is good."""
+    """Occupy all streams of a host. Return a summary and whether the check passed."""
     release = threading.Event()
 
     def hang(connection: Connection) -> None:
@@ -184,7 +187,7 @@ def _method(number: int) -> str:
 
 
 def stalled() -> tuple[str, bool]:
-    """Measure beside clients that read nothing. Return the figure, and whether it is good."""
+    """Measure throughput next to stalled clients. Return a summary and whether it passed."""
     cluster = Cluster(enrolled=1)
     seconds: dict[int, list[float]] = {0: [], STALLED: []}
     try:
@@ -196,7 +199,7 @@ def stalled() -> tuple[str, bool]:
                         for _ in range(beside):
                             client = stack.enter_context(gateway.downstream(receive_buffer=4_096))
                             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-                        time.sleep(0.5)  # until they hold all that they are given
+                        time.sleep(0.5)  # let their buffers fill up
                         found.append(_transfer(gateway.port, host.hostname, "GET"))
         share = min(seconds[0]) / min(seconds[STALLED])
         figure = f"{share:.2f} of the rate beside {STALLED} clients that read nothing"
@@ -229,7 +232,7 @@ class LongPath:
 
 
 async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Pass bytes on in one direction."""
+    """Relay bytes in one direction."""
     loop = asyncio.get_running_loop()
     on_the_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
 
@@ -254,7 +257,7 @@ async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 
 
 def _bulk(connection: Connection) -> None:
-    """Take uploads, and give downloads."""
+    """Accept uploads and serve downloads."""
     while True:
         if connection.request().method == "POST":
             connection.reply()
@@ -265,7 +268,7 @@ def _bulk(connection: Connection) -> None:
 
 
 def far() -> tuple[str, bool]:
-    """Measure over a long path. Return the figure, and whether it is good."""
+    """Measure throughput over a high-latency path. Return a summary and whether it passed."""
     cluster, plain = Cluster(enrolled=1), Upstream(_bulk)
     try:
         gateway = cluster.gateway()

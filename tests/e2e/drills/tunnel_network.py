@@ -1,11 +1,12 @@
-"""Hosts on machines that nobody can dial: `python -m tests.e2e.drills.tunnel_network PART`.
+"""Tests hosts that accept no inbound connections.
 
-`apps`: a page, a WebSocket, events, 300 MiB each way, an early 413 and trailers. Fails if clients
-see anything else than with a direct host (contract 13.10). `frozen`: the hosts, their paths and the
-gateway stand still for longer than a tunnel lives. Fails if a host does not come back (13.7).
-`proxied`: a host whose only way out is a forward proxy with a password, and whose clock says 1970
-(13.2). Prints the figure last. Needs root, iproute2, iptables; `proxied` also tinyproxy and
-libfaketime.
+`python -m tests.e2e.drills.tunnel_network PART` prints its result last. It requires root, iproute2
+and iptables, and `proxied` also requires tinyproxy and libfaketime.
+
+`apps`: a page, a WebSocket, events, 300 MiB each way, an early 413 and trailers must behave the
+same as with a direct host (contract 13.10). `frozen`: the hosts, the network and the gateway freeze
+for longer than the tunnel timeout, and every host must reconnect (13.7). `proxied`: a host whose
+clock says 1970 connects through a password-protected forward proxy (13.2).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ PROXY_PORT = 3128
 
 
 class Site:
-    """A gateway on a machine of its own, and machines that it cannot dial."""
+    """A gateway on its own machine, plus machines that it cannot connect to."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
         self._network = Network()
@@ -55,7 +56,7 @@ class Site:
         self.gateway = self.cluster.gateway(changes)
 
     def home(self) -> Machine:
-        """Add a machine that gets answers only, as behind NAT."""
+        """Add a machine that allows only outbound connections, as if behind NAT."""
         self._count += 1
         address = f"10.18.0.{self._count}"
         made = self._network.machine(address)
@@ -68,7 +69,7 @@ class Site:
         return made
 
     def host(self, home: Machine, to_port: int, *before: str) -> DialingHost:
-        """Start a host there, for an app at a port of its machine."""
+        """Start a host on a machine for the app that listens on one of its ports."""
         app, host_id = self.cluster.new_app(), self.cluster.new_host_id()
         made = DialingHost(
             self.cluster,
@@ -93,7 +94,7 @@ def _iptables(rule: str) -> None:
 
 
 class DemoApp(Server):
-    """The demo's app. It announces itself where it finds the bus."""
+    """The demo app, which announces itself if it can reach NATS."""
 
     def __init__(self, cluster: Cluster, app: str, before: Sequence[str] = ()) -> None:
         super().__init__()
@@ -113,7 +114,7 @@ class DemoApp(Server):
 
 
 def _scripted(connection: Connection) -> None:
-    """Refuse uploads to `/early` by their heads, and answer others with trailers."""
+    """Reject uploads to `/early` before reading the body, and send trailers otherwise."""
     while True:
         request = connection.head()
         if request.raw_target == b"/early":
@@ -132,7 +133,7 @@ async def _pieces() -> AsyncIterator[bytes]:
 
 
 async def _use(port: int, hostname: str) -> dict[str, object]:
-    """Return what a client sees of the demo's app."""
+    """Exercise the demo app and return the client's observations."""
     url, found = f"http://127.0.0.1:{port}", dict[str, object]()
     async with ClientSession(headers={"Host": hostname}, timeout=ClientTimeout(120)) as session:
         async with session.get(url) as page:
@@ -157,7 +158,7 @@ async def _use(port: int, hostname: str) -> dict[str, object]:
 
 
 def _use_scripted(gateway: Gateway, hostname: str) -> dict[str, object]:
-    """Return what a client sees of an early answer, and of trailers."""
+    """Return the client's observations of an early response and of trailers."""
     found: dict[str, object] = {}
     head = f"HTTP/1.1\r\nHost: {hostname}\r\n"
     with gateway.downstream() as client:
@@ -177,7 +178,7 @@ def _use_scripted(gateway: Gateway, hostname: str) -> dict[str, object]:
 
 
 def apps() -> tuple[str, bool]:
-    """Use apps of both kinds of hosts. Return the figure, and whether it is good."""
+    """Compare direct and tunneled hosts. Return a summary and whether they match."""
     with contextlib.ExitStack() as stack:
         site = Site(stack)
         home, cluster, gateway = site.home(), site.cluster, site.gateway
@@ -206,7 +207,7 @@ def apps() -> tuple[str, bool]:
     return f"{alike} of {len(seen[0])} are the same as with a direct host", seen[0] == seen[1]
 
 
-# ---- what stands still ----
+# ---- freezes ----
 
 
 @contextlib.contextmanager
@@ -220,7 +221,7 @@ def _stopped(servers: Sequence[Server]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _lossy(homes: Sequence[Machine]) -> Iterator[None]:
-    """Lose all packets that come to the gateway's machine or to these."""
+    """Drop all packets to the gateway's machine and to the given machines."""
 
     def change(how: str) -> None:
         _iptables(f"-{how} INPUT -i eth0 -j DROP")
@@ -234,7 +235,7 @@ def _lossy(homes: Sequence[Machine]) -> Iterator[None]:
 
 
 def frozen() -> tuple[str, bool]:
-    """Freeze each part in turn. Return the figure, and whether it is good."""
+    """Freeze each component in turn. Return a summary and whether all hosts recovered."""
     with contextlib.ExitStack() as stack:
         site = Site(stack)
         gateway = site.gateway
@@ -276,7 +277,7 @@ def frozen() -> tuple[str, bool]:
 
 
 class Tinyproxy(Server):
-    """A forward proxy that wants a password."""
+    """A forward proxy that requires a password."""
 
     def command(self) -> list[str]:
         config = self.folder / "tinyproxy.conf"
@@ -295,9 +296,7 @@ class Tinyproxy(Server):
 
 
 def proxied() -> tuple[str, bool]:
-    """Have a host dial through a proxy, without a clock. Return the figure, and whether it is
-    good.
-    """
+    """Connect a host with an unset clock through a proxy. Return a summary and the verdict."""
     with contextlib.ExitStack() as stack:
         site = Site(stack)
         home = site.home()

@@ -1,10 +1,11 @@
-"""What hosts that dial keep and lose (contract 13.5, 13.13).
+"""Tests tunneled hosts during outages and revocations (contract 13.5, 13.13).
 
-`python -m tests.e2e.drills.tunnel_outages away|revoked`. `away`: without the bus and the shared
-state a tunnel is cut 100 times, then the gateway starts anew, with its last good state and without.
-Fails if the host does not come back, or if its app is ever unknown. `revoked`: 100 enrollments and
-tokens are taken back under load. Fails if a request reaches a host after status has said so. Prints
-the figure last.
+`python -m tests.e2e.drills.tunnel_outages away|revoked` prints its result last.
+
+`away`: with NATS down, a tunnel is cut 100 times and the gateway restarts with and without its last
+good state. The host must reconnect, and its app must never be reported as unknown. `revoked`: 100
+enrollments and tokens are revoked under load. No request may reach a host once the status shows the
+revocation.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ CUTS, HOSTS, AT_ONCE = 100, 100, 20
 
 
 def _enroll(gateway: Gateway, cluster_id: str, name: str, *, by_token: bool) -> tuple[str, str]:
-    """Enroll a host for the app of its name. Return the path that ends this, and the token."""
+    """Enroll a host for the app of the same name. Return the revocation path and the token."""
     token = ""
     if by_token:
         token = token_text(name, secrets.token_bytes(SECRET_BYTES))
@@ -51,7 +52,7 @@ def _enroll(gateway: Gateway, cluster_id: str, name: str, *, by_token: bool) -> 
 
 
 def away() -> tuple[str, bool]:
-    """End the bus. Return the figure, and whether it is good."""
+    """Run with NATS stopped. Return a summary and whether the check passed."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=0)
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.nats.stop)
@@ -70,7 +71,7 @@ def away() -> tuple[str, bool]:
         for _ in range(CUTS):
             moment = time.monotonic()
             while opened(gateway, "far", moment)[0]:
-                relay.cut(1)  # the newest may be a dial that was not needed
+                relay.cut(1)  # the newest connection may be a redundant dial
                 time.sleep(0.02)
             wait_until(
                 lambda moment=moment: opened(gateway, "far", moment) == (0, 1),  # type: ignore[misc]
@@ -91,7 +92,7 @@ def away() -> tuple[str, bool]:
 
 
 def _statuses(gateway: Gateway, hostname: str, over: Callable[[int], bool]) -> set[int]:
-    """Return the statuses that clients get until one is the last."""
+    """Collect the statuses that clients receive until one satisfies the stop condition."""
     seen = set()
 
     def is_over() -> bool:
@@ -106,12 +107,12 @@ def _statuses(gateway: Gateway, hostname: str, over: Callable[[int], bool]) -> s
 
 
 def _refused(gateway: Gateway) -> float:
-    """Return how many openings were refused because no enrollments are known."""
+    """Return the number of handshakes rejected because no enrollments are known."""
     return metric(gateway, 'smartgw_tunnel_handshakes_rejected_total{reason="not_ready"}')
 
 
 def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:
-    """Take back what one host has. Return whether no request came to it that was sent later."""
+    """Revoke one host's access and return whether no later request reached it."""
     name = f"leaver-{number}"
     path, token = _enroll(gateway, cluster.cluster_id, name, by_token=number % 2 == 1)
     urls = [f"http://127.0.0.1:{gateway.port}"]
@@ -141,10 +142,10 @@ def _revoke(cluster: Cluster, gateway: Gateway, number: int) -> bool:
 
 
 def revoked() -> tuple[str, bool]:
-    """Take enrollments and tokens back. Return the figure, and whether it is good."""
+    """Revoke enrollments and tokens. Return a summary and whether the check passed."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=0)
     try:
-        # The hosts go on to dial, and would use up what strangers of this address may do.
+        # Revoked hosts keep dialing and would exhaust the handshake limits for this address.
         free = {"max_handshakes": 0, "max_handshake_failures": 0}
         gateway = cluster.gateway({"state": {"bucket": BUCKET}, "tunnels": free})
         with ThreadPoolExecutor(AT_ONCE) as pool:

@@ -1,9 +1,11 @@
-"""Gateways behind HAProxy, and hosts that know its address alone (contract 13.6, 13.11).
+"""Tests hosts that reach several gateways only through HAProxy (contract 13.6, 13.11).
 
-`python -m tests.e2e.drills.tunnel_places change|source`. `change`: 1,000 requests to each of three
-gateways with two workers. Then, under load, a fourth joins, one leaves, one is killed and comes
-back. Fails if a read fails, or more writes than the killed one had. `source`: the balancer sends
-each address to one gateway. Fails if the host or status does not say so. Prints the figure last.
+`python -m tests.e2e.drills.tunnel_places change|source` prints its result last.
+
+`change`: sends 1,000 requests to each of three two-worker gateways. Then, under load, a fourth
+joins, one leaves, and one is killed and restarted. No read may fail, and only the writes in flight
+on the killed gateway may fail. `source`: the load balancer pins each address to one gateway, which
+both the host and the status must report.
 """
 
 from __future__ import annotations
@@ -27,11 +29,11 @@ from tests.support.upstreams import Upstream
 GATEWAYS, WORKERS, HOSTS = 3, 2, 2
 REQUESTS = 1_000
 AWAY_SECONDS = 12.0
-"""So long hosts dial a killed gateway in vain, before it starts anew."""
+"""How long the killed gateway stays down while hosts keep dialing it."""
 
 
 class Balancer(Server):
-    """HAProxy, which passes TCP on: that of clients to ready gateways, that of hosts to all."""
+    """HAProxy in TCP mode, which sends clients to ready gateways and hosts to all gateways."""
 
     def __init__(self, gateways: Sequence[Gateway], balance: str) -> None:
         super().__init__()
@@ -76,7 +78,7 @@ listen hosts
         return Downstream(("127.0.0.1", self.port))
 
     def request(self, hostname: str, raw_target: str, method: str) -> RawResponse:
-        """Send a request. As browsers do, send a read again whose connection has ended."""
+        """Send a request, and retry a read once if the connection closes, as browsers do."""
         for _ in range(2 if method == "GET" else 1):
             with contextlib.suppress(OSError, InvalidResponse), self._connect() as client:
                 head = f"{method} {raw_target} HTTP/1.1\r\nHost: {hostname}\r\n"
@@ -88,7 +90,7 @@ listen hosts
 
 
 def _await_hosts(gateway: Gateway) -> None:
-    """Wait until each host has its tunnels to each worker."""
+    """Wait until every host has tunnels to every worker."""
 
     def places() -> Counter[str]:
         hosts = gateway.hosts().values()
@@ -98,7 +100,7 @@ def _await_hosts(gateway: Gateway) -> None:
 
 
 def change() -> tuple[str, bool]:
-    """Add and end gateways. Return the figure, and whether it is good."""
+    """Add and remove gateways. Return a summary and whether the check passed."""
     cluster, app = Cluster(nats=Nats(jetstream=True).start(), enrolled=HOSTS), App()
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.nats.stop)
@@ -106,7 +108,8 @@ def change() -> tuple[str, bool]:
         settings = {
             "state": {"bucket": BUCKET},
             "processes": {"workers": WORKERS, "shutdown_delay": 1.0},
-            # A gateway that starts hears of the others meanwhile, as with the usual settings.
+            # As with the default settings, a starting gateway discovers the others during this
+            # time.
             "discovery": {"heartbeat_interval": 3.0},
         }
         made = [Gateway(cluster, settings) for _ in range(GATEWAYS + 1)]
@@ -148,7 +151,7 @@ def change() -> tuple[str, bool]:
 
 
 def source() -> tuple[str, bool]:
-    """Let a host meet one gateway of two. Return the figure, and whether it is good."""
+    """Let a host reach only one of two gateways. Return a summary and whether it passed."""
     cluster = Cluster(nats=Nats(jetstream=True).start(), enrolled=1)
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.nats.stop)

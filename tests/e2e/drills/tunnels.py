@@ -1,8 +1,9 @@
-"""Hosts that dial out, under load (contract 13.7, 13.9): `python -m tests.e2e.drills.tunnels PART`.
+"""Tests tunneled hosts under load (contract 13.7, 13.9).
 
-`cuts [COUNT]` breaks tunnels at random moments. `restarts [REQUESTS]` replaces a host's process 20
-times. Both end with what became of reads and writes. `cost [REQUESTS]` compares the gateway's CPU
-time with that of requests to a direct host.
+Run it with `python -m tests.e2e.drills.tunnels PART`. `cuts [COUNT]` breaks tunnels at random
+times, and `restarts [REQUESTS]` replaces a host's process 20 times. Both report the outcomes of
+reads and writes. `cost [REQUESTS]` compares the gateway's CPU time per request with that for a
+direct host.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ ROUNDS = 3
 
 
 class App:
-    """Counts how often each request was executed. Some take a while."""
+    """An app that counts how often each request was executed and delays some responses."""
 
     def __init__(self) -> None:
         self.executed: Counter[bytes] = Counter()
@@ -48,7 +49,7 @@ class App:
 
 
 class Asked(Protocol):
-    """A gateway, or what stands before several."""
+    """A gateway, or a load balancer in front of several gateways."""
 
     @property
     def port(self) -> int: ...
@@ -57,11 +58,11 @@ class Asked(Protocol):
 
 
 class Load:
-    """Clients that read and write until the end of the block.
+    """Clients that send reads and writes until the `with` block exits.
 
     Attributes:
-        found: the status of each request by its target, and how much of it had left.
-        errors: the reasons of the gateway's errors.
+        outcomes: the status of each request and how much of it was sent, by target.
+        errors: the number of gateway errors for each reason.
     """
 
     def __init__(self, gateway: Asked, hostname: str) -> None:
@@ -101,13 +102,13 @@ class Load:
                 self.errors[f"{status} {reason[1].decode() if reason else ''}"] += 1
 
     def tell(self, what: str) -> None:
-        """Print what has happened, and the count of requests and errors until now."""
+        """Print an event with the request and error counts so far."""
         print(f"{what}: {len(self.found)} requests, {self.errors.total()} errors", flush=True)
 
     def judge(self, app: App, may_fail: int) -> tuple[str, bool]:
-        """Return what became of the requests, and whether that is good.
+        """Return a summary of the outcomes and whether they are acceptable.
 
-        `may_fail`: number of writes that may fail. Each must say whether it had left.
+        Up to `may_fail` writes may fail, and each must report whether it had been sent.
         """
         reads = [status for target, (status, _) in self.found.items() if target[1] == "G"]
         writes = {target: one for target, one in self.found.items() if target[1] == "P"}
@@ -131,7 +132,7 @@ class Load:
 
 
 def cuts(count: int) -> tuple[str, bool]:
-    """Break tunnels. Return the figure, and whether it is good."""
+    """Break tunnels. Return a summary and whether the check passed."""
     cluster, app = Cluster(enrolled=HOSTS), App()
     try:
         gateway = cluster.gateway()
@@ -146,7 +147,7 @@ def cuts(count: int) -> tuple[str, bool]:
             wait_until(lambda: _tunnels(gateway) == TUNNELS)
             with Load(gateway, hosts[0].hostname) as load:
                 while _ended(gateway) < count:
-                    if _tunnels(gateway) > 1:  # so that each request has another one
+                    if _tunnels(gateway) > 1:  # always leave another tunnel for requests to use
                         relay.cut(TUNNELS)
                     time.sleep(2 * PAUSE * random.random())
             print(f"{_ended(gateway)} tunnels were cut")
@@ -167,7 +168,7 @@ def _ended(gateway: Gateway) -> int:
 
 
 def restarts(count: int) -> tuple[str, bool]:
-    """Replace a host's process by newer ones. Return the figure, and whether it is good."""
+    """Repeatedly replace a host's process. Return a summary and whether the check passed."""
     cluster, app = Cluster(enrolled=1), App()
     upstream = Upstream(app)
     try:
@@ -194,7 +195,7 @@ def restarts(count: int) -> tuple[str, bool]:
 
 
 def cost(count: int) -> tuple[str, bool]:
-    """Compare with a direct host. Return the figure, and whether it is good."""
+    """Compare the cost with a direct host. Return a summary and whether the check passed."""
     cluster, app = Cluster(), App()
     try:
         gateway = cluster.gateway()
@@ -216,7 +217,7 @@ def cost(count: int) -> tuple[str, bool]:
 
 
 def _spent(gateway: Gateway, hostname: str, count: int) -> float:
-    """Return the gateway's CPU seconds for a request, by clients that send one after the other."""
+    """Return the gateway's CPU seconds per request for clients that send sequentially."""
 
     def ask() -> None:
         with gateway.downstream() as client:

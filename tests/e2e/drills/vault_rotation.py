@@ -1,8 +1,8 @@
-"""The key of the vault is changed while clients connect to two gateways: how many fail?
+"""Rotates the encryption key while clients connect to two gateways.
 
-`python -m tests.e2e.drills.vault_rotation`. Follows the steps of docs/certificates.md, and each
-gateway hands over to its successor at each of them. At the end the old key opens nothing, and a
-gateway that has only the new one serves all certificates. Exit code 1 when a client failed.
+`python -m tests.e2e.drills.vault_rotation` follows the steps in docs/certificates.md, with a
+handover of each gateway at every step. Afterward, the old key decrypts nothing and a gateway with
+only the new key serves all certificates. The drill exits with 1 if a client failed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ DOMAINS, CLIENTS = 30, 3
 
 
 class Clients:
-    """Clients that connect without end: for a page, and for the certificate of each domain."""
+    """Clients that continuously request a page and each domain's certificate."""
 
     def __init__(self, ports: list[int], hostname: str, root: str) -> None:
         self.served = 0
@@ -50,7 +50,7 @@ class Clients:
             thread.start()
 
     def stop(self) -> None:
-        """Wait for the last of them."""
+        """Stop the clients and wait for them to finish."""
         self._over.set()
         for thread in self._threads:
             thread.join()
@@ -73,24 +73,24 @@ class Clients:
 
 
 def domain(number: int) -> str:
-    """The hostname of an app, with a certificate of its own."""
+    """Return the hostname of an app that has its own certificate."""
     return f"www.customer-{number}.test"
 
 
 def told(gateway: Gateway) -> dict[str, Any]:
-    """What it says of the certificates."""
+    """Return a gateway's certificate listing."""
     found: dict[str, Any] = json.loads(gateway.internal("/api/v3/certificates")[1])
     return found
 
 
 def all_valid(gateway: Gateway) -> bool:
-    """Whether it has a certificate for each name."""
+    """Return whether a gateway has a valid certificate for every name."""
     states = [one["state"] for one in told(gateway)["certificates"]]
     return len(states) >= DOMAINS + 1 and set(states) == {"valid"}
 
 
 def follow(generations: list[Gateway], vault: Mapping[str, Path]) -> None:
-    """Have each gateway hand over to one with these keys."""
+    """Hand each gateway over to a successor that uses the given keys."""
     section = "".join(f"{name} = {json.dumps(str(path))}\n" for name, path in vault.items())
     for number, gateway in enumerate(generations[-2:]):
         text = gateway.config.read_text()
@@ -100,7 +100,7 @@ def follow(generations: list[Gateway], vault: Mapping[str, Path]) -> None:
 
 
 def drill(folder: Path) -> tuple[str, bool]:
-    """Return the figure and whether it is good enough."""
+    """Return a summary and whether no client failed."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     old, new = (seed_file(folder / f"{name}.seed", name) for name in ("old", "new"))
     ports = [free_port(), free_port()]
@@ -154,7 +154,7 @@ def drill(folder: Path) -> tuple[str, bool]:
 
 
 def main() -> int:
-    """Run the drill; 0 when it is good enough."""
+    """Run the drill and return 0 if it passes."""
     with tempfile.TemporaryDirectory(prefix="smartgw-vault-") as folder:
         figure, good = drill(Path(folder))
     print(figure)

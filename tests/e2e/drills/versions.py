@@ -1,9 +1,9 @@
-"""Three clusters go from the version before to this one and back, one by one, under load.
+"""Upgrades three clusters from the previous version and rolls them back, under load.
 
-`python -m tests.e2e.drills.versions [--before COMMIT] [--python PYTHON] [--workers 1]`. They share
-one state, and each has a host of either version. Clients at every gateway read, write and keep
-WebSockets to apps of every cluster, while services change records. Nobody repeats a request. At the
-end, a gateway of each version without a copy on disk must find the same records.
+In `python -m tests.e2e.drills.versions [--before COMMIT] [--python PYTHON] [--workers 1]`, the
+clusters share one state and each has a host of both versions. Clients on every gateway read, write
+and hold WebSockets to apps in every cluster while services change records, and no request is
+retried. Finally, a gateway of each version with no local snapshot must load the same records.
 """
 
 import argparse
@@ -47,24 +47,24 @@ OLD_DEMO_APP = "smartgw.demo.app"
 DEMO_APP = "smartgw.commands.demo.app"
 CLUSTERS = ("c1", "c2", "c3")
 APPS = [*{owner(f"app-{n}", CLUSTERS): f"app-{n}" for n in range(50)}.values()]
-"""One that each cluster owns."""
+"""One app for each owner cluster."""
 PROBES = 200
 
 
 class OfVersion(Gateway):
-    """A gateway in the environment of `python`."""
+    """A gateway that runs in the environment of the `python` interpreter."""
 
     python = sys.executable
 
     def command(self) -> list[str]:
-        # Without -P, each Python would import the clone that this runs in.
+        # Without -P, each interpreter would import from the current checkout.
         environment_root = Path(self.python).parents[1]
         packages = next(environment_root.glob("lib/*/site-packages"))
         return command_for(packages, [self.python, "-P", *super().command()[1:]])
 
 
 class NextVersion(OfVersion, Successor):
-    """Takes over from the gateway before it."""
+    """A gateway that takes over from its predecessor."""
 
 
 class DemoHost(Server):
@@ -89,7 +89,7 @@ class DemoHost(Server):
 
 
 class Fleet(contextlib.ExitStack):
-    """The clusters, on three bus servers. `gateways` has the generations that serve."""
+    """The clusters and their three NATS servers. `gateways` holds the serving generations."""
 
     def __init__(self, folder: Path, old: str, new: str) -> None:
         super().__init__()
@@ -100,7 +100,7 @@ class Fleet(contextlib.ExitStack):
         self.gateways: list[Gateway] = []
 
     def start(self, workers: int) -> None:
-        """Start all in the old version, and a host of each version in each cluster."""
+        """Start all gateways on the old version, and one host of each version per cluster."""
         bus = NatsCluster()
         self.callback(bus.stop)
         asyncio.run(bus.start())
@@ -127,13 +127,13 @@ class Fleet(contextlib.ExitStack):
                 self.callback(DemoHost(gateway.cluster, python, module, self.folder).start().stop)
 
     def replace(self, number: int, python: str) -> None:
-        """Have a version take over in a cluster, and wait until the other has ended."""
+        """Hand a cluster's gateway over to another version and wait for the old process to exit."""
         before = self.gateways[number]
         self.gateways[number] = self._run(NextVersion(before), python)
         assert exit_code(before) == 0, before.log()
 
     def newcomer(self, python: str) -> Gateway:
-        """Start a gateway that knows the state from the bus alone."""
+        """Start a gateway that loads the state only from NATS."""
         settings = {**self._settings(CLUSTERS[0]), "state": {"bucket": BUCKET, "replicas": 3}}
         return self._run(OfVersion(self.gateways[0].cluster, settings), python)
 
@@ -154,7 +154,7 @@ class Fleet(contextlib.ExitStack):
 
 
 def changes(cluster: str) -> Iterator[tuple[str, dict[str, Any] | None]]:
-    """Yield paths of the API with their new content, or None to delete. Most are written once."""
+    """Yield API paths with their new content, or None to delete. Most are written only once."""
     zone = f"dns/zones/{cluster}.example"
     yield zone, {"nameservers": ["ns.example.net."]}
     for n in count(1):
@@ -163,12 +163,12 @@ def changes(cluster: str) -> Iterator[tuple[str, dict[str, Any] | None]]:
         yield f"enrollments/{cluster}/other-{n}", {"key": key, "apps": ["other"]}
         yield f"{zone}/rrsets/n{n}.{cluster}.example/A", {"ttl": 60, "rdata": ["192.0.2.1"]}
         if n > 10:
-            # Often the other version has written it.
+            # This record was often written by the other version.
             yield f"apps/{cluster}-{n - 10}", None if n % 3 == 0 else {"limit": n}
 
 
 class Load:
-    """All clients. `done` counts successes by kind, `records` has what was acknowledged."""
+    """All clients. `done` counts successes by kind and `records` holds acknowledged writes."""
 
     def __init__(self, session: aiohttp.ClientSession, token: str) -> None:
         self.done: Counter[str] = Counter()
@@ -179,11 +179,11 @@ class Load:
         self._service = {"Authorization": f"Bearer {token}", "Connection": "close"}
 
     def keep_api_connections(self) -> None:
-        """Keep them from now on. As `BEFORE` ends, it can fail a call on such a connection."""
+        """Start reusing API connections. The previous version can fail such calls as it exits."""
         self._service.pop("Connection", None)
 
     async def at(self, gateway: Gateway) -> None:
-        """Run the clients of one gateway's addresses until `over`."""
+        """Run one gateway's clients until the load is stopped."""
         change = partial(self._change, gateway, changes(gateway.cluster.cluster_id))
         clients = [self._repeat("API writes", change, 0.2)]
         for app in APPS:
@@ -195,7 +195,7 @@ class Load:
         await asyncio.gather(*clients)
 
     async def probe(self, gateway: Gateway, times: int) -> None:
-        """Ask on new connections, for about as long as a gateway takes to start and take over."""
+        """Send requests on new connections for roughly the duration of a handover."""
 
         async def ask(app: str) -> None:
             answer = await asyncio.to_thread(gateway.request, f"{app}.{BASE_DOMAIN}", "/echo")
@@ -206,7 +206,7 @@ class Load:
             await asyncio.sleep(0.3)
 
     async def lost(self, gateway: Gateway) -> set[str]:
-        """Return the records that a gateway does not have as they were acknowledged."""
+        """Return the acknowledged records that are missing or different on a gateway."""
         wrong = set()
         for path, wanted in self.records.items():
             status, found = await self._api(gateway, "GET", path)
@@ -254,7 +254,7 @@ class Load:
         self, gateway: Gateway, planned: Iterator[tuple[str, dict[str, Any] | None]]
     ) -> None:
         path, content = next(planned)
-        self.records.pop(path, None)  # unknown, unless this is acknowledged
+        self.records.pop(path, None)  # the content is unknown until this write is acknowledged
         status, body = await self._api(gateway, "PUT" if content else "DELETE", path, content)
         assert status < 300, f"{path}: {body}"
         self.records[path] = content
@@ -268,10 +268,10 @@ class Load:
 
 
 async def drill(fleet: Fleet) -> int:
-    """Go up and down under load, and print the figure; 0 if nothing failed or was lost."""
+    """Upgrade and roll back under load, and return 0 if nothing failed or was lost."""
     steps = [(number, python) for python in (fleet.new, fleet.old) for number in range(3)]
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(PATIENCE)) as session:
-        # Else aiohttp would repeat a GET or PUT whose connection was closed.
+        # Otherwise aiohttp would retry a GET or PUT whose connection was closed.
         session._retry_connection = False
         load = Load(session, fleet.token)
         clients = asyncio.gather(*map(load.at, fleet.gateways))
@@ -316,7 +316,7 @@ def install(commit: str, folder: Path) -> str:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Install the version before, and run the drill."""
+    """Install the previous version and run the drill."""
     parser = argparse.ArgumentParser("versions", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--before", metavar="COMMIT", default=BEFORE)
     parser.add_argument("--python", default=sys.executable, help="that has the new version")

@@ -1,7 +1,7 @@
-"""What a client does with an app, and what the app should have thought of it.
+"""Client scenarios that check how an app perceives its client.
 
-Each visit returns what was right by name; it raises Wrong with what was seen where it was not. The
-client is at CLIENT, and tells lies about that.
+Each scenario returns the names of the checks that passed, or raises `CheckFailed` with the observed
+value. The client connects from CLIENT and sends spoofed forwarding headers.
 """
 
 from __future__ import annotations
@@ -31,34 +31,34 @@ LIES = {
     "X-Real-IP": "203.0.113.66",
     "Forwarded": "for=203.0.113.66;host=evil.example;proto=ftp",
 }
-"""What no app may believe of a client."""
+"""Spoofed headers that no app may trust."""
 PIECE = bytes(range(256)) * 1024
 TIMEOUT = 60.0
 
 
 class Wrong(Exception):
-    """An app was told or did something else than it should."""
+    """An app received or did something unexpected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """An app as its clients see it: `url` is the origin, `port` that at CLIENT."""
+    """An app as its clients see it. `url` is the origin and `port` is the port on CLIENT."""
 
     url: str
     port: int
     authority: Path
-    """The certificate by which clients know the balancer."""
+    """The certificate that clients use to verify the load balancer."""
     folder: Path
-    """For files of the client."""
+    """A directory for the client's files."""
     node: Path
-    """The folder with Node's packages."""
+    """The directory that contains the Node packages."""
 
 
 Visit = Callable[[Place], Coroutine[Any, Any, Sequence[str]]]
 
 
 class _AtClient(AbstractResolver):
-    """Every name is at the address whose relay lends it to the client."""
+    """Resolves every name to the relay that gives the client its source address."""
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
@@ -74,7 +74,7 @@ class _AtClient(AbstractResolver):
 
 
 def check(what: str, seen: object, right: object) -> str:
-    """Return the name of what was right. Raises Wrong."""
+    """Return the check's name if the values match, or raise `CheckFailed`."""
     if seen != right:
         raise Wrong(f"{what}: {seen!r}, right: {right!r}")
     return what
@@ -92,7 +92,7 @@ def _session(place: Place) -> ClientSession:
 
 
 async def pages(place: Place) -> Sequence[str]:
-    """A page, a redirect, a form with the checks of a browser's POST, and an upload."""
+    """Check a page, a redirect, a form with CSRF protection, and an upload."""
     here = f"{place.url}/where"
     scheme, _, host = place.url.partition("://")
     async with _session(place) as session:
@@ -121,7 +121,7 @@ async def pages(place: Place) -> Sequence[str]:
 
 
 async def streams(place: Place) -> Sequence[str]:
-    """The same, and an upload whose length nobody knows before its end."""
+    """Run the page checks, plus an upload of unknown length."""
     right = await pages(place)
 
     async def pieces() -> Any:
@@ -136,7 +136,7 @@ async def streams(place: Place) -> Sequence[str]:
 
 
 async def streams_and_socket(place: Place) -> Sequence[str]:
-    """The same, and a WebSocket."""
+    """Run the page and streaming checks, plus a WebSocket."""
     right = await streams(place)
     url = place.url.replace("http", "ws", 1) + "/ws"
     async with _session(place) as session, session.ws_connect(url, origin=place.url) as opened:
@@ -146,7 +146,7 @@ async def streams_and_socket(place: Place) -> Sequence[str]:
 
 
 async def socketio(place: Place) -> Sequence[str]:
-    """Ten clients one after the other, each by polling first."""
+    """Connect ten Socket.IO clients sequentially, each starting with polling."""
     told = await _node(place, "socketio_client.js")
     check("Socket.IO", [one.get("error") for one in told], [None] * 10)
     return [
@@ -159,7 +159,7 @@ async def socketio(place: Place) -> Sequence[str]:
 
 
 async def tus(place: Place) -> Sequence[str]:
-    """An upload in ten parts, at the URL that the app gives for it."""
+    """Upload a file in ten parts to the URL that the app returns."""
     told = await _node(place, "tus_client.js")
     url = told.get("url", told)
     check("URL", str(url).rpartition("/")[0], f"{place.url}/files")
@@ -169,7 +169,7 @@ async def tus(place: Place) -> Sequence[str]:
 
 
 async def git(place: Place) -> Sequence[str]:
-    """Clone, push what is sent in chunks, clone again; the reflog names the client."""
+    """Clone, push with chunked encoding, and clone again. The reflog must name the client."""
     host, _, port = place.url.partition("://")[2].partition(":")
     options = {
         "http.curloptResolve": f"{host}:{port}:{CLIENT}",
@@ -205,7 +205,7 @@ async def _node(place: Place, program: str) -> Any:
 
 
 async def _run(*argv: str, **variables: str) -> bytes:
-    """Run a client's program. Raises Wrong with what it complains of."""
+    """Run a client program, and raise `CheckFailed` with its error output if it fails."""
     process = await asyncio.create_subprocess_exec(
         *argv, env={**os.environ, **variables}, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )

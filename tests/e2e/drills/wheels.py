@@ -1,8 +1,9 @@
-"""The files of a release, as a user gets them.
+"""Tests the release artifacts the way a user would install them.
 
-`python -m tests.e2e.drills.wheels install|repeat [--release DIR] [--python PYTHON]`. Without a
-release, it builds the last commit. `install` types docs/releases.md and README in an empty
-environment. `repeat` builds again in another folder, compares the files, and changes one byte.
+`python -m tests.e2e.drills.wheels install|repeat [--release DIR] [--python PYTHON]` builds the last
+commit unless a release is given. `install` runs the commands from docs/releases.md and the README
+in an empty environment. `repeat` rebuilds in another directory, compares the files, and checks that
+a changed byte is detected.
 """
 
 import argparse
@@ -26,12 +27,12 @@ MOST_SDK_KIB, MOST_GATEWAY_MIB, MOST_SECONDS = 200, 15, 300
 
 
 def tag(python: str) -> str:
-    """Return what the names of wheels for this Python have, such as cp311."""
+    """Return the wheel tag of a Python interpreter, such as cp311."""
     return call(python, "-c", "import sys; print('cp%d%d' % sys.version_info[:2])")
 
 
 def install(release: Path, python: str, work: Path) -> int:
-    """Install as printed, then serve an app and take the tour; 0 if all is within its limits."""
+    """Install as documented, serve an app and run the tour. Return 0 if within the limits."""
     os.environ.update(PIP_NO_CACHE_DIR="1", CC="false")
     began = time.monotonic()
     lines = "\n".join(walkthroughs.shell(walkthroughs.section("releases.md", "## Install")))
@@ -65,7 +66,7 @@ def install(release: Path, python: str, work: Path) -> int:
 
 
 def serve_one_domain(folder: Path) -> None:
-    """Type README's `smartgw proxy`, with a local name and free ports. Raises AssertionError."""
+    """Run the README's `smartgw proxy` example with a local name and free ports."""
     (line,) = walkthroughs.shell(walkthroughs.section("README.md", "## One app at one domain"))
     line = line.replace("example.com", "localhost")
     terminal = walkthroughs.Terminal(folder)
@@ -79,7 +80,7 @@ def serve_one_domain(folder: Path) -> None:
 
 
 def join_with_plain_wheel(demo: walkthroughs.Demo, release: Path, python: str) -> None:
-    """Serve an app by a sidecar that has no extra. Raises AssertionError."""
+    """Serve an app through a sidecar that was installed without extras."""
     (wheel,) = release.glob("smart_gateway-*-any.whl")
     demo.python = str(environment(python, demo.folder / "plain", wheel))
     assert f"{wheel}[gateway]" in demo.type("smartgw serve")[1]
@@ -89,11 +90,11 @@ def join_with_plain_wheel(demo: walkthroughs.Demo, release: Path, python: str) -
 
 
 def repeat(release: Path, python: str, work: Path) -> int:
-    """Build once more; 0 if the files are the same, and a changed byte is noticed."""
+    """Rebuild and return 0 if the files are identical and a changed byte is detected."""
     os.umask(0o077)
     again = build([python], None, work / "again")
     first, second = hash_files(release, release), hash_files(again, again)
-    # The release may have more wheels.
+    # The release may contain additional wheels.
     built = second.keys() - {"SHA256SUMS", REPORT}
     different = sorted(name for name in built if first.get(name) != second[name])
     (wheel,) = again.glob(f"*-{tag(python)}-*.whl")
@@ -116,7 +117,7 @@ def repeat(release: Path, python: str, work: Path) -> int:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run one of the two drills and print its figure."""
+    """Run one of the two drills and print the result."""
     drills = {"install": install, "repeat": repeat}
     parser = argparse.ArgumentParser("wheels", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("drill", choices=drills)
@@ -125,7 +126,7 @@ def main(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     with tempfile.TemporaryDirectory() as folder:
         release = args.release or build([args.python], None, Path(folder, "dist"))
-        (release / REPORT).touch()  # the gate has a check of its own
+        (release / REPORT).touch()  # the release gate is tested separately
         return drills[args.drill](release.resolve(), args.python, Path(folder))
 
 

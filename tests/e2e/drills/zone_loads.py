@@ -1,10 +1,9 @@
-"""A large zone and many small ones through two real gateways.
+"""Loads one large zone and many small zones through two real gateways.
 
-`python -m tests.e2e.drills.zone_loads`.
-
-Imports a zone of 100,000 records and 10,000 zones of 10 over the API of one gateway, with the
-progress shown, and tells how long that took, when the other had it, what a change cost that one,
-and how long both need to know all after a restart. Fails above the bounds below.
+`python -m tests.e2e.drills.zone_loads` imports a zone of 100,000 records and 10,000 zones of 10
+through one gateway's API. It reports the import time, the propagation time and CPU cost of a change
+on the other gateway, and the time to reload everything after a restart. It fails if the limits
+below are exceeded.
 """
 
 import argparse
@@ -29,15 +28,15 @@ from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.servers import Nats, free_port
 
 MOST_WORK = 0.1
-"""CPU seconds of a gateway for one change, of a zone of any size."""
+"""The CPU seconds allowed per change, regardless of zone size."""
 MOST_OCTETS = 700.0
-"""Memory a record, with what the store holds of it."""
+"""The bytes of memory allowed per record, including the state store's copy."""
 IN_FORCE = 2.0
 CHANGES = 20
 
 
 class Loads:
-    """Two gateways; `port` is where the second serves zones."""
+    """Two gateways, the second of which serves DNS on `port`."""
 
     def __init__(self, cluster: Cluster, settings: dict[str, Any]) -> None:
         self.port = free_port()
@@ -55,12 +54,12 @@ class Loads:
         assert done.returncode == 0
 
     def status(self, gateway: Gateway) -> dict[str, Any]:
-        """What a gateway says of its zones."""
+        """Return the DNS section of a gateway's status."""
         found: dict[str, Any] = json.loads(gateway.internal("/api/v3/status")[1])["dns"]
         return found
 
     def wait(self, zones: int, records: int) -> None:
-        """Wait until both have all zones in force."""
+        """Wait until both gateways have applied all zones."""
         for gateway in self.gateways:
             wait_until(
                 lambda gateway=gateway: (  # type: ignore[misc]
@@ -72,7 +71,7 @@ class Loads:
             )
 
     def change(self, host: str, zone: str) -> None:
-        """Change one rrset many times, and note the worst until the other gateway has it."""
+        """Change an RRset repeatedly and record the worst latency and cost on the other gateway."""
         other = self.gateways[1]
         path = f"/api/v3/dns/zones/{zone}/rrsets/{host}.{zone}/A"
         query = dns.message.make_query(f"{host}.{zone}", "A")
@@ -91,7 +90,7 @@ class Loads:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run it; 0 when all bounds hold."""
+    """Run the drill and return 0 if all limits are met."""
     parser = argparse.ArgumentParser("zone_loads", description=(__doc__ or "").partition(":")[0])
     parser.add_argument("--records", type=int, default=100_000, help="of the large zone")
     parser.add_argument("--zones", type=int, default=10_000, help="of ten records each")
@@ -107,7 +106,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def drill(cluster: Cluster, folder: Path, records: int, zones: int) -> int:
-    """Load, change, restart; tells what each took."""
+    """Load the zones, change them and restart, printing the duration of each step."""
     loads = Loads(cluster, issuing.settings(folder))
     before = [gateway.rss() for gateway in loads.gateways]
     large = folder / "large.test"

@@ -1,8 +1,8 @@
-"""A zone of 100,000 records and 10,000 zones of 10: what they weigh and what a change costs.
+"""Measures the memory and change cost of one 100,000-record zone and 10,000 small zones.
 
-`python -m tests.e2e.drills.zones`. Reads both from master files with the progress shown, makes 200
-changes to each, and tells octets a record and CPU time a change, up to the first answer with it
-from a wire server that had kept many. Fails above the bounds below.
+`python -m tests.e2e.drills.zones` reads both sets from master files and makes 200 changes to each.
+It reports bytes per record and the CPU time from a change to the first updated answer from a
+responder with a warm cache. It fails if the limits below are exceeded.
 """
 
 import argparse
@@ -32,14 +32,14 @@ HEAD = "@ 3600 IN SOA ns1 root 1 7200 900 1209600 60\n@ 3600 IN NS ns1\n"
 
 
 def resident() -> int:
-    """Octets of memory that this process has, after it gave back what it can."""
+    """Return this process's resident bytes after releasing unused memory."""
     gc.collect()
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 
 def addresses(count: int, first: int) -> Iterator[str]:
-    """Master file lines of hosts, each with an address of its own."""
+    """Yield master file lines for hosts with distinct addresses."""
     for number in range(first, first + count):
         high, low = divmod(number, 65_536)
         yield f"host{number} 300 IN A 10.{high}.{low >> 8}.{low & 255}\n"
@@ -63,13 +63,13 @@ def many_small() -> list[Zone]:
 
 
 def asked(name: str) -> bytes:
-    """A query for the address of a name, which ends with a dot."""
+    """Encode an A query for a fully qualified name."""
     labels = b"".join(bytes((len(label),)) + label.encode() for label in name.split("."))
     return bytes((0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0)) + labels + b"\0\1\0\1"
 
 
 def warm(responder: Responder, catalog: Catalog) -> None:
-    """Have as many answers kept as a busy server has."""
+    """Fill the response cache to the level of a busy server."""
     names = (
         f"host{number}.{zone.origin[1 : zone.origin[0] + 1].decode()}.test."
         for number in range(KEPT)
@@ -81,7 +81,7 @@ def warm(responder: Responder, catalog: Catalog) -> None:
 
 
 def lookups(catalog: Catalog) -> float:
-    """CPU seconds for one lookup, of hosts of up to 100 zones."""
+    """Return the CPU seconds per lookup, using hosts from up to 100 zones."""
     names = [
         asked(f"host{number}.{zone.origin[1 : zone.origin[0] + 1].decode()}.test.")[12:-4]
         for zone in islice(catalog, 100)
@@ -94,7 +94,7 @@ def lookups(catalog: Catalog) -> float:
 
 
 def weigh(words: str, load: Callable[[], list[Zone]]) -> bool:
-    """Load, change, tell; whether all is within the bounds."""
+    """Load and change the zones, print the costs, and return whether they are within limits."""
     print(words, flush=True)
     before, started = resident(), time.process_time()
     catalog = Catalog.of(load())
@@ -133,7 +133,7 @@ def weigh(words: str, load: Callable[[], list[Zone]]) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Weigh both; 0 when both are within the bounds."""
+    """Measure both sets of zones and return 0 if they are within the limits."""
     argparse.ArgumentParser("zones", description=(__doc__ or "").partition("\n")[0]).parse_args(
         argv
     )
