@@ -1,4 +1,4 @@
-"""Apps that are not for everybody, through a real gateway with a real store (14.1 to 14.9)."""
+"""Apps with restricted access, through a real gateway with a real state store (14.1 to 14.9)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def cluster() -> Iterator[Cluster]:
 def gateway(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Gateway:
     settings = issuing.settings(tmp_path_factory.mktemp("issuer"))
     settings["auth"]["issuer"][0] |= {"roles": ["service", "caller"], "cookie": "login"}
-    # One that nobody answers for.
+    # An issuer whose JWKS endpoint is unreachable.
     away = {"issuer": AWAY, "jwks_url": "http://127.0.0.1:1/jwks", "roles": ["caller"]}
     settings["auth"]["issuer"].append(away)
     settings["listen"] = {"private": [f"127.0.0.1:{INSIDE}"]}
@@ -44,7 +44,7 @@ def gateway(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Gatew
 
 
 def closed(cluster: Cluster, gateway: Gateway, *callers: Any, **members: Any) -> Host:
-    """Return the host of a new app for these callers."""
+    """Create an app restricted to the given callers and return its host."""
     app = cluster.new_app()
     register(gateway, app, callers=[*callers], **members)
     return cluster.host(app=app)
@@ -59,13 +59,15 @@ def told(answer: RawResponse) -> tuple[int, str | None]:
 
 
 def received(answer: RawResponse) -> dict[str, str]:
-    """The fields that the host got, by their names in lower case."""
+    """Return the headers that the host received, keyed by lowercase name."""
     assert answer.status == 200, answer.body
     return {name.lower(): value for name, value in json.loads(answer.body)["headers"]}
 
 
 def test_a_key_opens_an_app(cluster: Cluster, gateway: Gateway) -> None:
-    """14.2, 14.8, 14.20: who has none gets 401, and the host learns who calls, not by what."""
+    """14.2, 14.8, 14.20: requests without a key get 401. The host sees the caller's id but not the
+    key.
+    """
     host = closed(cluster, gateway, "keys")
     key_id, key = make_key(gateway, host.app, scopes=["GET /open/*"])
     refused = ask(gateway, host)
@@ -87,7 +89,7 @@ def test_a_key_opens_an_app(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_an_open_app_keeps_its_own_credentials(cluster: Cluster, gateway: Gateway) -> None:
-    """14.6, 14.20: they pass, but no API key ever does."""
+    """14.6, 14.20: an app's own credentials are forwarded, but gateway API keys never are."""
     host = cluster.host()
     _, key = make_key(gateway, host.app)
     fields = received(ask(gateway, host, "Authorization: Basic abc", f"X_Api_Key: {key}"))
@@ -97,7 +99,9 @@ def test_an_open_app_keeps_its_own_credentials(cluster: Cluster, gateway: Gatewa
 
 
 def test_a_rotated_key_has_two_texts(cluster: Cluster, gateway: Gateway) -> None:
-    """14.5: both count for a while, then the new one alone; the API never shows a text again."""
+    """14.5: both secrets work during the overlap, then only the new one. The API never shows a
+    secret again.
+    """
     host = closed(cluster, gateway, "keys")
     key_id, before = make_key(gateway, host.app)
     after = change_key(gateway, "POST", f"{key_id}/rotate", {})["key"]
@@ -116,7 +120,9 @@ def test_a_rotated_key_has_two_texts(cluster: Cluster, gateway: Gateway) -> None
 
 
 def test_a_leaked_key_is_revoked_by_its_text(cluster: Cluster, gateway: Gateway) -> None:
-    """14.5: `smartgw api-keys` prints a text that opens the app, and takes it for the id."""
+    """14.5: `smartgw api-keys` prints a working secret and accepts that secret in place of the key
+    id.
+    """
     host, at = closed(cluster, gateway, "keys"), f"--endpoint=127.0.0.1:{gateway.internal_port}"
     key = run("api-keys", "create", "--app", host.app, at)[1].split()[0]
     assert ask(gateway, host, f"X-Api-Key: {key}").status == 200
@@ -125,7 +131,9 @@ def test_a_leaked_key_is_revoked_by_its_text(cluster: Cluster, gateway: Gateway)
 
 
 def test_a_browser_shows_its_key_as_a_subprotocol(cluster: Cluster, gateway: Gateway) -> None:
-    """14.5, 14.6: it is answered where the app chooses none; a revoked key ends its WebSocket."""
+    """14.5, 14.6: the gateway selects the subprotocol if the app does not, and revoking the key
+    closes the WebSocket.
+    """
     app, seen = cluster.new_app(), []
 
     def script(connection: Connection, request: Request) -> None:
@@ -149,7 +157,7 @@ def test_a_browser_shows_its_key_as_a_subprotocol(cluster: Cluster, gateway: Gat
 def test_a_key_that_is_revoked_meanwhile_opens_no_websocket(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """14.5: a host that answers late does not open one that nobody would close."""
+    """14.5: a late 101 must not open a WebSocket that the revocation would never close."""
     app, revoked = cluster.new_app(), threading.Event()
 
     def script(connection: Connection, request: Request) -> None:
@@ -170,7 +178,9 @@ def test_a_key_that_is_revoked_meanwhile_opens_no_websocket(
 
 
 def test_a_token_opens_an_app_by_its_role(cluster: Cluster, gateway: Gateway) -> None:
-    """14.7, 14.8: known, and may not, is 403; a token for our API is nobody's."""
+    """14.7, 14.8: a valid token without the role gets 403, and a gateway API token is
+    not accepted.
+    """
     host = closed(cluster, gateway, ISSUER)
 
     def bearer(**claims: Any) -> str:
@@ -182,17 +192,19 @@ def test_a_token_opens_an_app_by_its_role(cluster: Cluster, gateway: Gateway) ->
     assert told(ask(gateway, host, bearer(roles=["invoker"], exp=1))) == (401, "credential_expired")
     service = f"Authorization: Bearer {issuing.token(roles=['invoker'])}"
     assert told(ask(gateway, host, service)) == (401, "unauthorized")
-    # And one for apps is nobody's at the API.
+    # Likewise, the gateway API does not accept a token issued for apps.
     answer = gateway.request(issuing.API, "/api/v3/apps", "GET", bearer(roles=["service"]))
     assert answer.status == 401
     away = f"Authorization: Bearer {issuing.token('user', iss=AWAY)}"
     assert told(ask(gateway, host, away)) == (503, "issuer_unavailable")
-    # A key that the issuer does not have.
+    # A signing key that the issuer does not publish.
     assert told(ask(gateway, host, bearer(kid="k2"))) == (401, "unauthorized")
 
 
 def test_a_cookie_counts_for_pages_of_the_app(cluster: Cluster, gateway: Gateway) -> None:
-    """14.6: for reads and for requests of the same origin, and the host does not get it."""
+    """14.6: the cookie is accepted for reads and same-origin requests, and is hidden from
+    the host.
+    """
     host = closed(cluster, gateway, ISSUER)
     cookie = f"Cookie: a=1; login={issuing.token('user', roles='invoker')}; b=2"
     assert received(ask(gateway, host, cookie))["cookie"] == "a=1; b=2"
@@ -204,14 +216,16 @@ def test_a_cookie_counts_for_pages_of_the_app(cluster: Cluster, gateway: Gateway
 
 
 def inside(hostname: str) -> RawResponse:
-    """Ask as a caller inside the platform."""
+    """Send a request to the private listener."""
     with Downstream(("127.0.0.1", INSIDE)) as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
         return client.read_response()
 
 
 def test_an_internal_app_is_as_if_it_was_not_there(cluster: Cluster, gateway: Gateway) -> None:
-    """14.3: from outside its answers are those of a made-up name; inside the platform it serves."""
+    """14.3: external clients get the same responses as for an unknown hostname, while the private
+    listener serves the app.
+    """
     host = closed(cluster, gateway, "keys", exposure="internal", origins=["https://a.example"])
     _, key = make_key(gateway, "*")
     preflight = "Origin: https://a.example", "Access-Control-Request-Method: GET"
@@ -234,7 +248,7 @@ def test_an_internal_app_is_as_if_it_was_not_there(cluster: Cluster, gateway: Ga
 
 
 def test_rules_ask_for_consumers(cluster: Cluster, gateway: Gateway) -> None:
-    """15.13: `require_caller` asks for one here though anyone may call the app."""
+    """15.13: `require_caller` requires authentication on a route even though the app is public."""
     host = cluster.host()
     register(gateway, host.app)
     doors = {"staff": {"groups": ["staff"]}, "known": {"any": True}}
@@ -261,7 +275,7 @@ def test_rules_ask_for_consumers(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_what_is_closed_never_opens(cluster: Cluster, gateway: Gateway) -> None:
-    """14.3: neither by a record that this gateway cannot read, nor by deleting one."""
+    """14.3: neither an unreadable record nor a deleted record makes a restricted app public."""
     host = closed(cluster, gateway, "keys")
     assert gateway.host_record(host.host_id)["open_port"] == [host.app]
     path = f"/api/v3/apps/{host.app}"
@@ -276,7 +290,9 @@ def test_what_is_closed_never_opens(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_closed_apps_end_when_nobody_knows_who_may_call(tmp_path: Path) -> None:
-    """14.21: long after the shared state has gone, and only they; all heals with its return."""
+    """14.21: only restricted apps stop after a long shared state outage, and they recover
+    afterward.
+    """
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
         gateway = cluster.gateway({"access": {"max_staleness": 1.0}})
@@ -295,7 +311,9 @@ def test_closed_apps_end_when_nobody_knows_who_may_call(tmp_path: Path) -> None:
 def test_no_secret_is_found_anywhere(
     cluster: Cluster, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """14.20: credentials of every fate are in no log, metric, status, audit, state or file."""
+    """14.20: no credential, valid or not, appears in logs, metrics, status, audit, state
+    or files.
+    """
     settings = issuing.settings(tmp_path)
     settings["auth"]["issuer"][0]["roles"] = ["service", "caller"]
     settings["log"] |= {"access": str(tmp_path / "access.log"), "level": "debug"}

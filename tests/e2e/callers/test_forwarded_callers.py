@@ -1,4 +1,4 @@
-"""Who calls, told from cluster to cluster (14.2, 14.5)."""
+"""Propagating the caller's identity between clusters (14.2, 14.5)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
 
 
 def answer(connection: Connection, request: Request) -> None:
-    """Open a WebSocket, or tell who calls."""
+    """Accept a WebSocket, or respond with the caller's identity."""
     if request.one("upgrade"):
         accept(connection, request)
         connection.ended()
@@ -43,7 +43,9 @@ def answer(connection: Connection, request: Request) -> None:
 
 
 def test_a_key_is_one_in_all_clusters(three: Federation) -> None:
-    """14.2, 14.5: the owner's host learns who calls; revoked at one, refused at all of them."""
+    """14.2, 14.5: the owner's host sees the caller, and revoking the key applies in
+    every cluster.
+    """
     app = "app-1"
     register(three.gateways["c1"], app, callers=["keys"])
     for one in IDS:
@@ -93,7 +95,7 @@ def stream(connection: Connection, request: Request) -> None:
 
 @pytest.mark.parametrize("how", ["revoke", "rotate", "narrow"])
 def test_streams_end_with_their_key_in_all_clusters(three: Federation, how: str) -> None:
-    """14.5: at the owner and across forwards, also at a gateway with two workers."""
+    """14.5: this holds at the owner, across forwards, and on a gateway with two workers."""
     app = f"stream-{how}"
     first = three.gateways["c1"]
     register(first, app, callers=["keys"])
@@ -130,7 +132,9 @@ def test_streams_end_with_their_key_in_all_clusters(three: Federation, how: str)
 
 
 def test_a_caller_inside_the_platform_is_one_everywhere(three: Federation) -> None:
-    """14.3: the owner serves an internal app to whom another cluster's listener has let in."""
+    """14.3: the owner serves an internal app to requests from another cluster's
+    private listener.
+    """
     app = "app-2"
     register(three.gateways["c1"], app, callers=["keys"], exposure="internal")
     for one in IDS:
@@ -146,7 +150,7 @@ def test_a_caller_inside_the_platform_is_one_everywhere(three: Federation) -> No
         wait_until(lambda port=port: status(port) == 200)  # type: ignore[misc]
     for gateway in three.gateways.values():
         assert reason(gateway.request(three.hostname(app))) == "unknown_host"
-    # A gateway that does not know yet that the app is internal lets others in.
+    # A gateway that does not yet know that the app is internal also forwards external requests.
     with Forwarder(three.gateways["c2"].public, "c1", "c2").open() as peer:
         for inside, served in ((True, 200), (False, 503)):
             assert peer.forward(app, three.hostname(app), inside=inside).status == served

@@ -1,7 +1,7 @@
-"""A gateway that receives forwards: whom it believes, and what everybody else's marks are worth.
+"""Receiving forwarded requests: which peers and forward tokens a gateway accepts.
 
-The forwarding gateway is raw bytes (tests/support/raw_peer.py); the receiving one and its hosts are
-real.
+The sender is simulated with raw bytes (tests/support/raw_peer.py). The receiving gateway and its
+hosts are real.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CLIENT = "203.0.113.9"
 
 
 class Receiver:
-    """A gateway of cluster c1, whose directory lists c1, c2 and c3; and a host of its own."""
+    """A gateway and a host in cluster c1, whose directory lists c1, c2 and c3."""
 
     def __init__(self, folder: Path) -> None:
         self.cluster = Cluster("c1")
@@ -53,49 +53,51 @@ class Receiver:
         self.host = self.cluster.host()
 
     def start(self, **changes: Any) -> Gateway:
-        """One more gateway, with these settings, too."""
+        """Start another gateway with additional settings."""
         if self.cluster.gateways:
             changes["listen"] = {"peers": f"127.0.0.1:{free_port()}"}
         return self.cluster.gateway({**self.changes, **changes})
 
     def list(self, *others: dict[str, Any]) -> None:
-        """Have the directory list these beside c1, by default c2 and c3; nobody forwards."""
+        """Write a directory that lists c1 and the given clusters, with forwarding from
+        c1 disabled.
+        """
         others = others or tuple(entry(one, "http://127.0.0.1:1") for one in ("c2",))
         write_list(
             self.file, entry("c1", "http://127.0.0.1:2"), *others, affinity=False, failover=False
         )
 
     def put_back(self) -> None:
-        """List what all tests start with again, and wait until it is in force."""
+        """Restore the default directory and wait until it is applied."""
         self.list()
         wait_until(lambda: self.opens(cluster_key("c2")), description="the list put back")
 
     def opens(self, key: Identity, sender: str = "c2") -> bool:
-        """Whether a link of this cluster with this key is opened."""
+        """Return whether the gateway accepts a peer connection from this cluster with this key."""
         with self.forwarder(key=key, sender=sender) as peer:
             return peer.ask().status == 200
 
     def forwarder(self, **options: Any) -> Forwarder:
-        """A connection of a peer's gateway, by default c2's, its link not open yet."""
+        """Connect as a peer gateway (c2 by default), without performing the handshake."""
         if options.get("tls"):
             return Forwarder(("127.0.0.1", self.tls_port), **options)
         return Forwarder(self.gateway.public, **options)
 
     def count(self, metric: str) -> float:
-        """The value of a metric, with its labels as they stand there."""
+        """Return the value of a metric, given its name and labels as they are printed."""
         for line in self.gateway.internal("/metrics")[1].decode().splitlines():
             if line.startswith(f"{metric} "):
                 return float(line.rpartition(" ")[2])
         raise AssertionError(f"no metric {metric}")
 
     def refused(self, fault: str) -> float:
-        """How many marks were refused for this."""
+        """Return the number of forward tokens that were rejected for this reason."""
         return self.count(f'smartgw_forward_tokens_rejected_total{{reason="{fault}"}}')
 
 
 @pytest.fixture(scope="module")
 def receiver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Receiver]:
-    """The receiving gateway that all tests share; those that change its list put it back."""
+    """The shared receiving gateway. Tests that change its directory must restore it."""
     made = Receiver(tmp_path_factory.mktemp("receiver"))
     try:
         yield made
@@ -104,7 +106,7 @@ def receiver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Receiver]:
 
 
 def told(answer: RawResponse) -> dict[str, str]:
-    """What the host was told: its request's fields, lower case; several are joined."""
+    """Return the headers that the host received by lowercase name, with duplicates joined."""
     assert answer.status == 200, answer
     found: dict[str, str] = {}
     for name, value in json.loads(answer.body)["headers"]:
@@ -114,7 +116,7 @@ def told(answer: RawResponse) -> dict[str, str]:
 
 
 def assert_plain(answer: RawResponse) -> None:
-    """The request was served as one of the socket's address, and no mark reached the host."""
+    """Assert that the request was attributed to the socket address and its token was removed."""
     fields = told(answer)
     assert fields["x-forwarded-for"] == "127.0.0.1"
     assert fields["x-forwarded-proto"] in ("http", "https")
@@ -122,13 +124,15 @@ def assert_plain(answer: RawResponse) -> None:
 
 
 def assert_refused(answer: RawResponse) -> None:
-    """The gateway did not serve it, and its sender can tell that from an answer of the app."""
+    """Assert that the gateway rejected the request in a way that is distinct from an
+    app response.
+    """
     assert answer.status == 502
     assert json.loads(answer.body)["error"]["reason"] == "forward_refused"
     assert answer.header("x-smartgw-answer") == "failed=forward_refused; sent=none"
 
 
-# ---- who is believed ----
+# ---- valid forwards ----
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
@@ -137,7 +141,7 @@ def assert_refused(answer: RawResponse) -> None:
 def test_the_host_is_told_the_client(
     receiver: Receiver, tls: bool, client: str, scheme: bytes
 ) -> None:
-    """4.5: the client address at the owner's host is the client's, IPv4 and IPv6."""
+    """4.5: the owner's host sees the original client's IPv4 or IPv6 address."""
     host, taken = receiver.host, receiver.count("smartgw_forward_tokens_accepted_total")
     with receiver.forwarder(tls=tls) as peer:
         peer.open()
@@ -158,7 +162,7 @@ def test_the_host_is_told_the_client(
 
 
 def test_what_a_client_says_of_itself_does_not_get_past_the_mark(receiver: Receiver) -> None:
-    """3.5, 4.5: X-Forwarded-* of a forward are ours, made of the mark alone."""
+    """3.5, 4.5: the X-Forwarded-* headers of a forwarded request are built only from its token."""
     host = receiver.host
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
@@ -171,7 +175,7 @@ def test_what_a_client_says_of_itself_does_not_get_past_the_mark(receiver: Recei
 
 
 def test_a_mark_also_of_a_write_with_a_body(receiver: Receiver) -> None:
-    """4.5: all methods are forwarded alike; bodies stream."""
+    """4.5: all methods are forwarded the same way, and bodies are streamed."""
     host = receiver.host
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname, "/up", "POST")
@@ -179,12 +183,12 @@ def test_a_mark_also_of_a_write_with_a_body(receiver: Receiver) -> None:
         answer = peer.client.read_response("POST")
         assert told(answer)["x-forwarded-for"] == CLIENT
         assert json.loads(answer.body)["body"] == 100_000
-        # The next one on the same link.
+        # Send another request on the same peer connection.
         assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
 
 
 def test_many_links_of_one_address_are_not_one_client(receiver: Receiver) -> None:
-    """3.11, 4.5: links stand for many clients, so they do not count against their address."""
+    """3.11, 4.5: peer connections carry many clients, so the per-address limit does not apply."""
     gateway = receiver.start(limits={"connections_per_address": 4})
     host = receiver.host
     receiver.cluster.wait_healthy(host)
@@ -201,8 +205,8 @@ def test_many_links_of_one_address_are_not_one_client(receiver: Receiver) -> Non
 
 
 def test_hundreds_of_handshakes_at_once(receiver: Receiver) -> None:
-    """3.11: one peer may begin as many as there are descriptors for. They take no client's place,
-    and a stranger's flood displaces only its own.
+    """3.11: a peer's concurrent handshakes are limited only by file descriptors. They use no client
+    slots, and a flood from another address evicts only that address's handshakes.
     """
     gateway = receiver.start(limits={"connections": 8})
     receiver.cluster.wait_healthy(receiver.host)
@@ -223,11 +227,11 @@ def test_hundreds_of_handshakes_at_once(receiver: Receiver) -> None:
             pinned_tls.pinned_client_context().wrap_socket(one.socket).close()
 
 
-# ---- who is not ----
+# ---- invalid forwards ----
 
 
 def test_a_mark_without_a_link_is_dropped(receiver: Receiver) -> None:
-    """4.5: a client can neither pin itself to a non-owner nor have someone else charged."""
+    """4.5: a client cannot use a token to pin itself to a non-owner or to charge someone else."""
     host, before = receiver.host, receiver.refused("no_peer_connection")
     with receiver.forwarder() as peer, receiver.forwarder() as client:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
@@ -238,7 +242,7 @@ def test_a_mark_without_a_link_is_dropped(receiver: Receiver) -> None:
 
 @pytest.mark.parametrize("how", ["same link", "other link", "after 1 s", "sister process"])
 def test_a_replayed_forward_is_refused(receiver: Receiver, how: str) -> None:
-    """4.5: a forward cannot be replayed, there or at a sister process."""
+    """4.5: a forward cannot be replayed, either to the same process or to a sibling."""
     host = receiver.host
     sister = receiver.start() if how == "sister process" else None
     if sister is not None:
@@ -266,14 +270,14 @@ def test_a_replayed_forward_is_refused(receiver: Receiver, how: str) -> None:
 
 @pytest.mark.parametrize("shift", [-61_000, -31_000, 31_000, 61_000])
 def test_a_late_or_early_forward_is_refused(receiver: Receiver, shift: int) -> None:
-    """4.5: the receiver checks the time, ±30 s: what was held back for 61 s is worth nothing."""
+    """4.5: the timestamp must be within ±30 s, so a forward delayed by 61 s is rejected."""
     host, before = receiver.host, receiver.refused("stale")
     with receiver.forwarder() as peer:
         mark = peer.open().mark(host.app)
         late = peer.sealed(peer.mark(host.app, time_ms=mark.time_ms + shift), host.hostname)
         peer.send(late, host.hostname)
         assert_refused(peer.client.read_response())
-        # Its counter did not count either: an honest one with the same is good.
+        # The rejected token did not consume its counter value, so a valid token can still use it.
         peer.counter = 0
         assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
     assert receiver.refused("stale") == before + 1
@@ -281,7 +285,7 @@ def test_a_late_or_early_forward_is_refused(receiver: Receiver, shift: int) -> N
 
 @pytest.mark.parametrize("what", ["method", "target", "host"])
 def test_a_mark_is_for_its_request_only(receiver: Receiver, what: str) -> None:
-    """4.5: the tag is over method, authority and target."""
+    """4.5: the MAC covers the method, authority and target."""
     host, before = receiver.host, receiver.refused("bad_mac")
     second = receiver.cluster.host()
     with receiver.forwarder() as peer:
@@ -296,7 +300,9 @@ def test_a_mark_is_for_its_request_only(receiver: Receiver, what: str) -> None:
 
 
 def test_each_bit_of_a_mark_counts(receiver: Receiver) -> None:
-    """4.5: altered in client, audience, app, epoch, budget, counter, tag: each bit."""
+    """4.5: flipping any bit of the client, audience, app, epoch, budget, counter or MAC invalidates
+    it.
+    """
     host = receiver.host
     faults = ("bad_mac", "malformed", "unknown_key")
     before = sum(map(receiver.refused, faults))
@@ -308,7 +314,7 @@ def test_each_bit_of_a_mark_counts(receiver: Receiver) -> None:
             altered[bit // 8] ^= 1 << bit % 8
             peer.send(base64.b64encode(altered), host.hostname)
             assert_refused(peer.client.read_response())
-        # None of them has used up the counter of the honest one.
+        # None of the altered tokens consumed the valid token's counter value.
         peer.send(value, host.hostname)
         assert told(peer.client.read_response())["x-forwarded-for"] == CLIENT
     assert sum(map(receiver.refused, faults)) == before + len(raw) * 8
@@ -321,7 +327,7 @@ def test_each_bit_of_a_mark_counts(receiver: Receiver) -> None:
 def test_garbage_is_refused_on_a_link_and_dropped_elsewhere(
     receiver: Receiver, value: bytes
 ) -> None:
-    """4.5: where a gateway should speak, only what it says counts; a client may say anything."""
+    """4.5: a peer must send a valid token, whereas a token from a client is simply ignored."""
     hostname = receiver.host.hostname
     with receiver.forwarder() as peer, receiver.forwarder() as client:
         client.send(value, hostname)
@@ -331,7 +337,9 @@ def test_garbage_is_refused_on_a_link_and_dropped_elsewhere(
 
 
 def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Receiver) -> None:
-    """4.5: never served as the gateway's own, whose address would stand for all clients."""
+    """4.5: the request is never attributed to the peer gateway, whose address all clients would
+    share.
+    """
     gateway = receiver.start(rate_limits={"requests": 5, "unknown_hostname_requests": 5})
     host = receiver.host
     receiver.cluster.wait_healthy(host)
@@ -344,7 +352,7 @@ def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Rece
                 assert_refused(peer.client.read_response(method))
             assert told(peer.forward(host.app, host.hostname))["x-forwarded-for"] == CLIENT
         assert len(host.upstream.requests) == before + 1
-        # The address of that gateway has its whole windows left.
+        # The rate limits of the peer gateway's address are untouched.
         assert gateway.request(host.hostname).header("x-ratelimit-remaining") == "4"
         assert gateway.request("nobody.apps.test").header("x-ratelimit-remaining") == "4"
     finally:
@@ -352,7 +360,7 @@ def test_nobody_is_charged_for_a_request_without_a_mark_on_a_link(receiver: Rece
 
 
 def test_two_marks_are_none(receiver: Receiver) -> None:
-    """4.5: the forward carries one header."""
+    """4.5: a forward must have exactly one token header."""
     host, before = receiver.host, receiver.refused("multiple_tokens")
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
@@ -365,7 +373,7 @@ def test_two_marks_are_none(receiver: Receiver) -> None:
 
 
 def test_a_mark_may_stand_anywhere_in_the_head(receiver: Receiver) -> None:
-    """4.5: it is a header like any other; only the project's own gateways put it first."""
+    """4.5: Smart Gateway sends the token header first, but accepts it in any position."""
     host = receiver.host
     with receiver.forwarder() as peer:
         value = peer.open().sealed(peer.mark(host.app), host.hostname)
@@ -374,15 +382,15 @@ def test_a_mark_may_stand_anywhere_in_the_head(receiver: Receiver) -> None:
 
 
 def test_a_mark_under_another_key_is_refused(receiver: Receiver) -> None:
-    """4.5: forwards under a foreign key are not served: not of a listed cluster, or to another."""
+    """4.5: a token is rejected if its key is unlisted or it is addressed to another cluster."""
     host, before = receiver.host, receiver.refused("unknown_key")
     with receiver.forwarder() as peer:
         peer.open()
         link = peer.link
         for sender, receiver_id, key in (
-            ("c2", "c1", STRANGER),  # in c2's name
-            ("c9", "c1", STRANGER),  # nobody knows c9
-            ("c2", "c3", cluster_key("c2")),  # c2's own, but for c3
+            ("c2", "c1", STRANGER),  # impersonates c2
+            ("c9", "c1", STRANGER),  # c9 is not in the directory
+            ("c2", "c3", cluster_key("c2")),  # c2's real key, but addressed to c3
         ):
             with receiver.forwarder(sender=sender, receiver=receiver_id, key=key) as other:
                 other.link = link
@@ -397,11 +405,11 @@ def test_a_mark_under_another_key_is_refused(receiver: Receiver) -> None:
     assert receiver.refused("unknown_key") == before + 3
 
 
-# ---- the opening ----
+# ---- the handshake ----
 
 
 def test_a_question_of_a_stranger_gets_what_every_reserved_path_gets(receiver: Receiver) -> None:
-    """3.1, 4.5: whoever proves no listed cluster's key learns nothing."""
+    """3.1, 4.5: a client without a listed cluster's key learns nothing from the response."""
     host = receiver.host
     refused = 'smartgw_peer_connections_rejected_total{reason="unknown_key"}'
     before = receiver.count(refused)
@@ -435,7 +443,7 @@ def test_a_question_of_a_stranger_gets_what_every_reserved_path_gets(receiver: R
 def test_only_the_exact_question_opens_a_link(
     receiver: Receiver, method: str, path: str, body: str
 ) -> None:
-    """3.1: the reserved path answers for the opening only, and otherwise 404."""
+    """3.1: the reserved path accepts only a valid handshake and otherwise returns 404."""
     host = receiver.host
     with receiver.forwarder() as peer:
         value = hello(peer.ring, "c1", ASKED)
@@ -449,7 +457,7 @@ def test_only_the_exact_question_opens_a_link(
 
 
 def test_a_question_serves_on_its_connection_only(receiver: Receiver) -> None:
-    """4.5: the link nonce is given when a connection opens, once, and never the same twice."""
+    """4.5: each connection gets one unique nonce when it is opened."""
     with receiver.forwarder() as one, receiver.forwarder() as other:
         first, second = one.open().link, other.open().link
         assert first is not None
@@ -459,7 +467,7 @@ def test_a_question_serves_on_its_connection_only(receiver: Receiver) -> None:
 
 
 def test_a_link_over_tls_is_of_the_clusters_key(receiver: Receiver) -> None:
-    """4.5: TLS with the peer's key pinned by the directory: it is the identity's own."""
+    """4.5: TLS uses the cluster's identity key, which the directory pins."""
     with receiver.forwarder(tls=True) as peer:
         shown = peer.tls.getpeercert(binary_form=True)
         assert shown is not None
@@ -467,7 +475,7 @@ def test_a_link_over_tls_is_of_the_clusters_key(receiver: Receiver) -> None:
         assert isinstance(key, Ed25519PublicKey)
         assert key.public_bytes_raw() == cluster_key("c1").public_key.value
         assert peer.tls.version() == "TLSv1.3"
-        # Who marks nothing is a client there as well.
+        # Without a forward token, the sender is an ordinary client on this listener too.
         peer.send(None, receiver.host.hostname)
         assert_plain(peer.client.read_response())
     with pytest.raises(ssl.SSLError), receiver.forwarder() as plain:
@@ -477,13 +485,13 @@ def test_a_link_over_tls_is_of_the_clusters_key(receiver: Receiver) -> None:
         )
 
 
-# ---- changes of the list ----
+# ---- directory changes ----
 
 
 @pytest.mark.parametrize("state", ["gone", "not listed"])
 def test_the_links_of_a_removed_cluster_end(receiver: Receiver, state: str) -> None:
-    """4.5: a cluster's links end when it leaves the list, with what they carry; other clusters'
-    go on, and its forwards are nobody's until then.
+    """4.5: removing a cluster from the directory closes its peer connections and their requests.
+    Other clusters are unaffected.
     """
 
     def stream(connection: Any) -> None:
@@ -521,7 +529,7 @@ def test_the_links_of_a_removed_cluster_end(receiver: Receiver, state: str) -> N
 
 
 def test_keys_are_replaced_with_overlap(receiver: Receiver) -> None:
-    """4.3: up to two public keys, for rotation: either is good while both are listed."""
+    """4.3: a cluster can list two public keys for rotation, and both are accepted."""
     host, following = receiver.host, cluster_key("c2-next")
     now = cluster_key("c2")
     with receiver.forwarder() as before:
@@ -540,7 +548,7 @@ def test_keys_are_replaced_with_overlap(receiver: Receiver) -> None:
 
 
 def test_the_list_last_seen_verifies_when_it_is_away(receiver: Receiver) -> None:
-    """4.3: keys last seen keep verifying forwards until a newer list replaces them."""
+    """4.3: the last known keys keep verifying forwards until a newer directory replaces them."""
     host = receiver.host
     gateway = receiver.start(
         peers={"file": str(receiver.file), "poll_interval": 0.2, "grace_period": 0.5}
@@ -566,7 +574,7 @@ def test_the_list_last_seen_verifies_when_it_is_away(receiver: Receiver) -> None
 
 
 def test_what_is_left_of_the_deadline_is_obeyed(receiver: Receiver) -> None:
-    """5.1: the rest of the one deadline travels in the forward, and the peer obeys it."""
+    """5.1: the forward carries the remaining deadline, and the receiver enforces it."""
 
     def hang(connection: Any) -> None:
         connection.head()
@@ -578,7 +586,7 @@ def test_what_is_left_of_the_deadline_is_obeyed(receiver: Receiver) -> None:
         for method, sent in (("GET", b""), ("POST", b"x")):
             value = peer.sealed(peer.mark(host.app, remaining_ms=600), host.hostname, "/", method)
             peer.send(value, host.hostname, "/", method, body=sent)
-            # Well below the 30 s of the gateway's own.
+            # Well below the gateway's default of 30 s.
             peer.client.socket.settimeout(20)
             answer = peer.client.read_response(method)
             assert answer.status == 504

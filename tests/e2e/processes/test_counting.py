@@ -1,4 +1,6 @@
-"""Workers of one gateway count together, in a store that it starts by itself (contract 6.6)."""
+"""A gateway's workers share rate limit counters in a Redis server that the gateway starts itself
+(contract 6.6).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ CHANGES = {
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[tuple[Cluster, Gateway]]:
-    """A gateway of two workers, and its cluster."""
+    """A gateway with two workers, and its cluster."""
     cluster = Cluster("pair", enrolled=20)
     try:
         yield cluster, cluster.gateway(CHANGES)
@@ -38,14 +40,16 @@ def pair() -> Iterator[tuple[Cluster, Gateway]]:
 
 
 def store_of(gateway: Gateway) -> int:
-    """The process id of its own store."""
+    """Return the process id of the gateway's managed Redis server."""
     pid = status(gateway)["redis"]["pid"]
     assert pid in children(gateway.pid)
     return int(pid)
 
 
 def test_two_workers_count_together(pair: tuple[Cluster, Gateway]) -> None:
-    """6.6: a gateway of several workers starts a store by itself; the limit is that of all."""
+    """6.6: a gateway with several workers starts Redis itself, so the limit applies to all
+    of them.
+    """
     cluster, gateway = pair
     host = cluster.host()
     found = send_concurrently([gateway], host, "X-Forwarded-For: 192.0.2.1", 24, 5)
@@ -57,7 +61,7 @@ def test_two_workers_count_together(pair: tuple[Cluster, Gateway]) -> None:
 
 
 def test_a_store_that_dies_is_started_again(pair: tuple[Cluster, Gateway]) -> None:
-    """6.6: meanwhile each worker counts alone, which is shown."""
+    """6.6: until Redis is back, each worker counts locally, and the gateway reports this."""
     cluster, gateway = pair
     host = cluster.host()
     before = store_of(gateway)
@@ -73,7 +77,7 @@ def test_a_store_that_dies_is_started_again(pair: tuple[Cluster, Gateway]) -> No
 def test_the_store_ends_with_the_gateway(
     pair: tuple[Cluster, Gateway], number: signal.Signals
 ) -> None:
-    """6.6: no process of it stays, also after SIGKILL of the gateway."""
+    """6.6: no Redis process is left behind, even if the gateway is killed with SIGKILL."""
     cluster, _ = pair
     gateway = cluster.gateway(CHANGES)
     store = store_of(gateway)
@@ -85,7 +89,7 @@ def test_the_store_ends_with_the_gateway(
 def test_without_the_program_each_counts_alone(
     pair: tuple[Cluster, Gateway], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """6.6: where the store cannot be started the gateway serves, and says what is missing."""
+    """6.6: if Redis cannot be started, the gateway still serves and reports what is missing."""
     cluster, _ = pair
     monkeypatch.setenv("SMARTGW_VALKEY_SERVER", str(tmp_path / "none"))
     gateway = cluster.gateway(CHANGES)
@@ -112,7 +116,7 @@ def settings(**changes: object) -> Settings:
 
 
 async def test_a_store_that_is_named_is_the_one() -> None:
-    """6.6: where the settings name a store, or one process counts, none is started."""
+    """6.6: no Redis server is started if one is configured or there is only one process."""
     named = settings(processes={"workers": 3}, redis={"servers": ["valkey://127.0.0.1:1"]})
     for each, kind in ((named, "standalone"), (settings(), "memory")):
         counting = CounterStore(each)

@@ -1,4 +1,4 @@
-"""One generation of a gateway follows another on the same sockets."""
+"""Handing over a gateway's listening sockets from one generation to the next."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.servers import PATIENCE, free_port
 
 @pytest.fixture(scope="module")
 def generations() -> Iterator[Cluster]:
-    """A cluster whose gateways follow one another."""
+    """A cluster for gateways that hand over to each other."""
     cluster = Cluster(enrolled=20)
     try:
         yield cluster
@@ -43,10 +43,10 @@ def generations() -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("options", ["--workers 2", "--restart"])
 def test_no_request_is_lost(options: str) -> None:
-    """11.1: handed over or restarted twice under load, with new and with kept connections, a
-    gateway loses none of more than 2,000 requests.
+    """11.1: two handovers or restarts under load lose none of more than 2,000 requests, on either
+    new or keep-alive connections.
     """
-    # As many clients as leave the generations some of the machine.
+    # Few enough clients to leave some CPU for the gateways.
     load = "--connections 2000 --handovers 2 --handler-ms 10 --clients 8 --keeping 4"
     result = drill(parse([*load.split(), *options.split()]))
     assert result["why"] == {}
@@ -56,8 +56,8 @@ def test_no_request_is_lost(options: str) -> None:
 
 
 def test_the_next_is_as_complete(generations: Cluster) -> None:
-    """11.1: the next generation takes over only when it has the hosts of the one before; that
-    one stops accepting at once, and its streams go on.
+    """11.1: the new generation takes over only when it knows all of the old generation's hosts. The
+    old generation then stops accepting, but finishes its streams.
     """
     before = gateway_with_handover(
         generations, {"processes": {"shutdown_delay": 10, "drain_timeout": PATIENCE}}
@@ -92,13 +92,13 @@ def test_the_next_is_as_complete(generations: Cluster) -> None:
 
 
 def test_a_next_that_dies_early(generations: Cluster) -> None:
-    """11.1: when the next generation dies before it serves, the old one goes on as before."""
+    """11.1: if the new generation dies before it serves, the old generation keeps serving."""
     before = gateway_with_handover(generations, {"processes": {"shutdown_delay": 0, "workers": 2}})
     dying, after = Successor(before), Successor(before)
     try:
         generations.gateways = [before]
         host = generations.host()
-        # Without a bus it cannot be as complete as the old one, so it surely dies before it is.
+        # Without NATS the successor can never become ready, so it is certain to be killed first.
         dying.config = dying.folder / "without-a-bus.toml"
         text = before.config.read_text()
         dying.config.write_text(text.replace(generations.nats.url, "nats://127.0.0.1:1"))
@@ -146,7 +146,7 @@ def test_a_next_without_the_directory_does_not_take_over(
 
 
 def test_a_socket_that_nobody_serves(generations: Cluster) -> None:
-    """11.1: a path left behind by a killed gateway does not stop the next one."""
+    """11.1: a socket file left behind by a killed gateway does not block the next gateway."""
     before = gateway_with_handover(generations, FAST_SHUTDOWN)
     again = Gateway(generations)
     again.port = before.port
@@ -163,7 +163,7 @@ def test_a_socket_that_nobody_serves(generations: Cluster) -> None:
 
 
 def test_other_addresses(generations: Cluster) -> None:
-    """11.1: what the next generation listens on is what its configuration says."""
+    """11.1: the new generation listens on the addresses in its own configuration."""
     before = gateway_with_handover(generations)
     after = Successor(before)
     try:
@@ -181,7 +181,9 @@ def test_other_addresses(generations: Cluster) -> None:
 
 
 def test_one_that_does_not_hand_over(generations: Cluster) -> None:
-    """11.1: a running gateway that stands still is named, and its successor does not start."""
+    """11.1: if the running gateway is unresponsive, its successor reports this and does
+    not start.
+    """
     before = gateway_with_handover(generations)
     after = Successor(before)
     try:
@@ -199,9 +201,11 @@ def test_one_that_does_not_hand_over(generations: Cluster) -> None:
 
 
 async def test_a_table_that_fills_has_longer_than_a_lease() -> None:
-    """11.1: else the next generation answers 503 for apps that the one before still serves."""
+    """11.1: otherwise the new generation would return 503 for apps that the old
+    generation serves.
+    """
     plane = SimpleNamespace(filling=True, settled=True)
-    discovery = SimpleNamespace(heartbeat=-1.0, missed=2)  # the lease is over already
+    discovery = SimpleNamespace(heartbeat=-1.0, missed=2)  # the lease has already expired
     context: Any = SimpleNamespace(
         settings=SimpleNamespace(discovery=discovery), data_plane=plane, shared=None
     )

@@ -1,4 +1,4 @@
-"""SIGHUP, and sockets that a service manager passes."""
+"""Configuration reload on SIGHUP, and socket activation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.generations import (
 
 @pytest.fixture(scope="module")
 def reloading() -> Iterator[Cluster]:
-    """A cluster whose gateway's configuration changes."""
+    """A cluster for gateways whose configuration is reloaded."""
     cluster = Cluster(enrolled=20)
     try:
         yield cluster
@@ -29,7 +29,7 @@ def reloading() -> Iterator[Cluster]:
 
 
 def hang_up(gateway: Gateway, word: str) -> None:
-    """Send SIGHUP and wait until the log has one more `word`."""
+    """Send SIGHUP and wait until `word` appears in the log once more."""
     before = gateway.log().count(word)
     gateway.signal(signal.SIGHUP)
     wait_until(lambda: gateway.log().count(word) > before, description=gateway.log())
@@ -37,8 +37,9 @@ def hang_up(gateway: Gateway, word: str) -> None:
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
-    """11.1: SIGHUP puts a new configuration in force without new sockets, names what it cannot
-    change, and reopens the access log; a bad file leaves the old one in force and says so.
+    """11.1: SIGHUP applies a new configuration on the existing sockets, reports settings that need
+    a restart, and reopens the access log. An invalid file is reported and the old configuration
+    stays active.
     """
     log = tmp_path / "access.log"
     gateway = Gateway(
@@ -91,7 +92,7 @@ def test_sighup(reloading: Cluster, tmp_path: Path, workers: int) -> None:
 
 
 def test_sighup_changes_the_enrollment_file(reloading: Cluster, tmp_path: Path) -> None:
-    """11.1, 1.4: another enrollment file is followed from then on; a bad one changes nothing."""
+    """11.1, 1.4: the gateway switches to the new enrollment file, unless that file is invalid."""
     gateway = Gateway(reloading)
     try:
         gateway.start()
@@ -114,8 +115,8 @@ def test_sighup_changes_the_enrollment_file(reloading: Cluster, tmp_path: Path) 
 
 
 def test_socket_activation(reloading: Cluster) -> None:
-    """11.1: sockets of the service manager (LISTEN_FDS, named http and internal) are listened on
-    instead of those of the file, and outlive the gateway.
+    """11.1: sockets passed by the service manager (LISTEN_FDS, named http and internal) replace the
+    configured addresses and outlive the gateway.
     """
     gateway = SocketActivatedGateway(reloading, {"processes": {"shutdown_delay": 0, "workers": 2}})
     try:

@@ -1,4 +1,4 @@
-"""How a gateway ends, or is taken out of use: SIGTERM, drain, and what clients see of it."""
+"""Graceful shutdown and draining, as seen by clients."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SLOW: Config = {"processes": {"shutdown_delay": 3.0, "drain_timeout": 2 * PATIEN
 
 @pytest.fixture(scope="module")
 def ending() -> Iterator[Cluster]:
-    """A cluster whose gateways are ended by the tests."""
+    """A cluster for gateways that the tests shut down."""
     cluster = Cluster(enrolled=40)
     try:
         yield cluster
@@ -51,7 +51,7 @@ def workers(request: pytest.FixtureRequest) -> int:
 
 
 def started(cluster: Cluster, changes: Config, workers: int = 1) -> Gateway:
-    """A gateway with so many workers, that only its test knows of."""
+    """Start a gateway with the given number of workers for use by a single test."""
     processes = changes["processes"]
     assert isinstance(processes, dict)
     return Gateway(cluster, {"processes": {**processes, "workers": workers}}).start()
@@ -59,13 +59,13 @@ def started(cluster: Cluster, changes: Config, workers: int = 1) -> Gateway:
 
 @pytest.fixture
 def connect() -> Iterator[Connect]:
-    """Makes clients that are closed when the test ends."""
+    """A factory for clients that are closed when the test ends."""
     with contextlib.ExitStack() as clients:
         yield lambda gateway: clients.enter_context(gateway.downstream())
 
 
 def host_of(cluster: Cluster, gateway: Gateway, script: Script = serve) -> str:
-    """The hostname of an app with one healthy host at this gateway."""
+    """Start a healthy host for this gateway and return the hostname of its app."""
     cluster.gateways = [gateway]
     try:
         host = cluster.host(script)
@@ -75,19 +75,21 @@ def host_of(cluster: Cluster, gateway: Gateway, script: Script = serve) -> str:
 
 
 def quiet_until(gateway: Gateway, step: DrainStep, client: Downstream) -> None:
-    """Wait for a step of the drain; nothing comes to the client before."""
+    """Wait for a drain step, and assert that the client receives nothing before it."""
     while step.description not in gateway.log():
         assert not client.readable(0.02) or step.description in gateway.log()
 
 
 def refuses(gateway: Gateway) -> bool:
-    """Whether a new client is refused."""
+    """Return whether the gateway refuses new connections."""
     with socket.socket() as client:
         return client.connect_ex(gateway.public) == errno.ECONNREFUSED
 
 
 def test_the_order_of_sigterm(ending: Cluster, workers: int, connect: Connect) -> None:
-    """11.1: SIGTERM: not ready, wait, stop accepting, finish what is in flight, exit 0."""
+    """11.1: on SIGTERM the gateway reports not ready, waits, stops accepting, finishes in-flight
+    requests and exits with 0.
+    """
     gateway = started(ending, SLOW, workers)
     go = threading.Event()
     try:
@@ -126,7 +128,7 @@ def test_the_order_of_sigterm(ending: Cluster, workers: int, connect: Connect) -
 
 
 def test_idle_connections_are_closed_at_the_end(ending: Cluster, connect: Connect) -> None:
-    """11.1: an idle keep-alive connection is not cut at the beginning, but ends with the drain."""
+    """11.1: an idle keep-alive connection stays open until the drain ends."""
     gateway = started(ending, {"processes": {"shutdown_delay": 0, "drain_timeout": 1.0}})
     try:
         hostname = host_of(ending, gateway)
@@ -143,7 +145,7 @@ def test_idle_connections_are_closed_at_the_end(ending: Cluster, connect: Connec
 
 
 def test_a_second_signal_ends_at_once(ending: Cluster, workers: int) -> None:
-    """11.1: whoever cannot wait sends a second signal."""
+    """11.1: a second signal skips the graceful shutdown."""
     gateway = started(ending, {"processes": {"shutdown_delay": 30, "drain_timeout": 30}}, workers)
     try:
         gateway.signal(signal.SIGTERM)
@@ -154,7 +156,7 @@ def test_a_second_signal_ends_at_once(ending: Cluster, workers: int) -> None:
 
 
 def test_what_does_not_end_is_cut(ending: Cluster, connect: Connect) -> None:
-    """11.1: the time to drain bounds the end, whatever is in flight."""
+    """11.1: the drain timeout limits the shutdown, regardless of in-flight requests."""
     gateway = started(ending, FAST_SHUTDOWN)
     try:
 
@@ -173,14 +175,16 @@ def test_what_does_not_end_is_cut(ending: Cluster, connect: Connect) -> None:
 
 
 def test_websockets_are_sent_away(ending: Cluster, workers: int, connect: Connect) -> None:
-    """11.1: WebSockets get a going-away close (1001) after the grace, between two frames."""
+    """11.1: after the grace period, WebSockets get a going-away close (1001) at a
+    frame boundary.
+    """
     gateway = started(ending, {"processes": {"shutdown_delay": 0, "drain_timeout": 5.0}}, workers)
     try:
         seen: list[bytes] = []
 
         def app(connection: Connection, request: Request) -> None:
             accept(connection, request)
-            # The first half of a frame, and its second half only when the client says so.
+            # Send half of a frame now, and the other half only when the client asks for it.
             connection.send(b"\x82\x06abc")
             seen.append(connection.take(8))
             connection.send(b"def\x82\x01x")
@@ -206,7 +210,7 @@ def test_websockets_are_sent_away(ending: Cluster, workers: int, connect: Connec
 
 
 def test_drain_and_undo(ending: Cluster, workers: int) -> None:
-    """11.1: `drain` does the same as SIGTERM without exiting, and can be undone."""
+    """11.1: `drain` acts like SIGTERM without exiting, and can be undone."""
     gateway = started(ending, FAST_SHUTDOWN, workers)
     try:
         hostname = host_of(ending, gateway)
@@ -229,7 +233,7 @@ def test_drain_and_undo(ending: Cluster, workers: int) -> None:
 
 
 def test_drain_of_a_host(ending: Cluster, connect: Connect) -> None:
-    """11.1: drain takes a host out of choice for new requests; what it carries goes on."""
+    """11.1: a drained host gets no new requests, but finishes its in-flight requests."""
     gateway = started(ending, FAST_SHUTDOWN, 2)
     go = threading.Event()
     try:

@@ -49,7 +49,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def generations(cluster: Cluster) -> Iterator[list[Gateway]]:
-    """The gateways of a test. None of them may log a traceback."""
+    """The gateways started by a test. None of them may log a traceback."""
     started: list[Gateway] = []
     try:
         yield started
@@ -73,7 +73,7 @@ class Crashing(Successor):
 
 
 class Restarted(Successor):
-    """A generation that starts whether or not another one hands over."""
+    """A generation that starts whether or not a previous generation hands over."""
 
     def ready(self) -> bool:
         return "serving on" in self.log() and Gateway.ready(self)
@@ -223,7 +223,7 @@ def test_requests_wait_for_slow_tunnel_hosts(
         stack.callback(may_dial.set)
         answers = [clients.submit(after.request, host.hostname, "/", "POST") for host in hosts * 4]
         assert after.internal("/readyz")[0] == 200
-        time.sleep(RECONNECT_SECONDS + 1)  # longer than requests wait for a host that is lost
+        time.sleep(RECONNECT_SECONDS + 1)  # longer than requests wait for a lost host
         may_dial.set()
         assert [answer.result().status for answer in answers] == [200] * 8
 

@@ -1,4 +1,4 @@
-"""A gateway of several processes, from outside."""
+"""Black-box tests of a gateway with multiple worker processes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ TWO: Config = {"processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout":
 
 @pytest.fixture(scope="module")
 def several() -> Iterator[Cluster]:
-    """A cluster of its own, whose one gateway has two workers."""
+    """A separate cluster with one gateway that has two workers."""
     cluster = Cluster(enrolled=20)
     try:
         yield cluster
@@ -44,12 +44,12 @@ def pair(several: Cluster) -> Gateway:
 
 
 def serving(gateway: Gateway) -> list[int]:
-    """The process ids of the workers that serve."""
+    """Return the process ids of the workers that are serving."""
     return [worker["pid"] for worker in workers(gateway) if worker["serving"]]
 
 
 def test_two_workers_serve(several: Cluster, pair: Gateway) -> None:
-    """11.1: several processes accept from the same sockets; status and metrics are whole."""
+    """11.1: all workers accept from the same sockets, and status and metrics cover all of them."""
     host = several.host()
     pids = serving(pair)
     assert len(set(pids)) == 2
@@ -71,7 +71,7 @@ def test_two_workers_serve(several: Cluster, pair: Gateway) -> None:
 def test_workers_import_nothing_from_the_working_folder(
     several: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """17.33: it may have a clone of another version, or an app's modules."""
+    """17.33: the working directory may contain another version's checkout or an app's modules."""
     (tmp_path / "smartgw.py").write_text("raise SystemExit(1)")
     gateway = Gateway(several, TWO)
     monkeypatch.chdir(tmp_path)
@@ -80,14 +80,15 @@ def test_workers_import_nothing_from_the_working_folder(
 
 
 def test_a_full_worker_leaves_newcomers_to_the_other(several: Cluster) -> None:
-    """3.11: a bound on connections holds for each worker, and who finds room at any is served."""
+    """3.11: the connection limit is per worker, and a client is served if any worker has room."""
     each = 40
     gateway = several.gateway({**TWO, "limits": {"connections": each}})
     host = several.host()
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
     many = Many(gateway.port)
     try:
-        # Two short of what both can hold, since an eighth of each is for when none has room.
+        # Two fewer than both workers can hold, because each reserves an eighth for when all are
+        # full.
         many.add(2 * each - 2, addresses(2 * each), request)
         wait_until(lambda: many.answered() == 2 * each - 2)
         assert many.answers == {"200": 2 * each - 2}
@@ -100,7 +101,9 @@ def test_a_full_worker_leaves_newcomers_to_the_other(several: Cluster) -> None:
 
 
 def test_a_killed_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
-    """11.1: a worker that dies is replaced, its streams alone are lost, and totals never fall."""
+    """11.1: a dead worker is replaced, only its streams are lost, and metric totals
+    never decrease.
+    """
     host = several.host()
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
     clients = [pair.downstream() for _ in range(40)]
@@ -125,7 +128,7 @@ def test_a_killed_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
 
 
 def test_a_worker_that_dies_while_it_starts_is_replaced(several: Cluster) -> None:
-    """11.1: also before there was anything to serve; the gateway starts all the same."""
+    """11.1: the gateway still starts if a worker dies before it begins serving."""
     gateway = Gateway(several, TWO)
     try:
         gateway.spawn()
@@ -139,7 +142,7 @@ def test_a_worker_that_dies_while_it_starts_is_replaced(several: Cluster) -> Non
 
 
 def test_a_reload_that_is_asked_for_too_early_comes_later(several: Cluster) -> None:
-    """11.1: SIGHUP while a gateway starts is heeded once it has started."""
+    """11.1: a SIGHUP during startup is handled once the gateway has started."""
     gateway = Gateway(several, TWO)
     try:
         gateway.spawn()
@@ -152,7 +155,7 @@ def test_a_reload_that_is_asked_for_too_early_comes_later(several: Cluster) -> N
 
 
 def test_no_worker_starts_in_a_drain(several: Cluster) -> None:
-    """11.1: whoever dies again and again is waited for, and not started into a drain."""
+    """11.1: a crash-looping worker is restarted with backoff, but not during a drain."""
     gateway = several.gateway(TWO)
     try:
         stays = max(serving(gateway))
@@ -164,7 +167,7 @@ def test_no_worker_starts_in_a_drain(several: Cluster) -> None:
         assert drain(gateway)[0] == 0
         for pid in _starting(gateway):
             if pid != stays:
-                os.kill(pid, signal.SIGKILL)  # the command took so long that one had begun
+                os.kill(pid, signal.SIGKILL)  # the command was slow enough for a worker to start
         time.sleep(2.5)
         assert _starting(gateway) == [stays]
         assert drain(gateway, undo=True)[0] == 0
@@ -174,24 +177,24 @@ def test_no_worker_starts_in_a_drain(several: Cluster) -> None:
 
 
 def _starting(gateway: Gateway) -> list[int]:
-    """The workers of a gateway, whether or not they have begun to serve."""
+    """Return the gateway's worker processes, whether or not they are serving yet."""
     return [child for child in sorted(children(gateway.pid)) if "--channel" in command(child)]
 
 
 def test_a_stuck_worker_is_replaced(several: Cluster, pair: Gateway) -> None:
-    """11.1: a worker that stands still blocks nobody, and is ended and replaced."""
+    """11.1: a hung worker blocks no clients, and is killed and replaced."""
     victim = serving(pair)[0]
     os.kill(victim, signal.SIGSTOP)
     assert status(pair)["gateway"]["phase"] == "serving"
     assert alive(victim), "whoever waits for it waits until it is ended"
     wait_until(lambda: victim not in serving(pair) and len(serving(pair)) == 2)
     assert not alive(victim)
-    # Whoever looks for the cause sees that it was stopped.
+    # The gateway reports that the worker was stopped, to help with diagnosis.
     assert re.search(rf"worker \d \(pid {victim}, state T in \w+\) is not responding", pair.log())
 
 
 def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:
-    """1.4: a removed enrollment ends routing and connections in every worker."""
+    """1.4: removing an enrollment stops routing and closes connections in every worker."""
     host = several.host()
     clients = [pair.downstream() for _ in range(20)]
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
@@ -203,7 +206,7 @@ def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:
     several.write_enrollment()
     for client in clients:
         answered = 200
-        while answered in (200, 502):  # 502: it was under way as the host's connection ended
+        while answered in (200, 502):  # 502: in flight when the host's connection closed
             client.send(request)
             answered = client.read_response().status
         assert answered in (503, 404)
@@ -216,7 +219,7 @@ def test_a_change_reaches_every_worker(several: Cluster, pair: Gateway) -> None:
 
 
 def test_a_host_that_refuses_is_challenged(several: Cluster, pair: Gateway) -> None:
-    """3.7: a worker tells which host refused it; that host is challenged at once."""
+    """3.7: when a worker reports a refused connection, that host is challenged immediately."""
     host = several.host()
     assert pair.request(host.hostname).status == 200
     host.upstream.refuse()
@@ -226,7 +229,7 @@ def test_a_host_that_refuses_is_challenged(several: Cluster, pair: Gateway) -> N
 
 
 def test_no_worker_is_left(several: Cluster) -> None:
-    """11.1: workers end with their control process, in order or by SIGKILL."""
+    """11.1: workers exit with their control process, whether it shuts down or gets SIGKILL."""
     first, second = Gateway(several, TWO), Gateway(several, TWO)
     try:
         for gateway in (first, second):
@@ -242,6 +245,6 @@ def test_no_worker_is_left(several: Cluster) -> None:
 
 
 def test_own_hostnames_are_answered(pair: Gateway) -> None:
-    """3.1: the gateway's own hostnames are served by the control process, whoever accepts."""
+    """3.1: the control process serves the gateway's own hostnames, whichever worker accepts."""
     answers = [pair.request("api.smart-app.test", "/healthz") for _ in range(8)]
     assert [answer.status for answer in answers] == [200] * 8

@@ -1,4 +1,4 @@
-"""Tokens, cookies and guarded headers stay where they belong (contract 3.5, 14.20)."""
+"""Tokens, cookies and protected headers do not leak to apps or tenants (contract 3.5, 14.20)."""
 
 from collections.abc import Iterator
 from itertools import count
@@ -75,7 +75,7 @@ def test_an_apps_own_credentials_pass(platform: Platform, server: Upstream) -> N
 
 
 def test_the_platform_still_gets_tokens(platform: Platform, server: Upstream) -> None:
-    """Its login service for all apps is also exempt from the tenant's networks."""
+    """The platform-wide auth service is also exempt from the tenant's network restrictions."""
     header = f"Cookie: a=1; session={SESSION}"
     platform.gateway.request(new_app(platform, server, tenant="default"), "/", "GET", header)
     assert SIGNATURE in server.requests[-1].one("cookie")

@@ -26,7 +26,7 @@ from tests.support.upstreams import Upstream, serve
 LOWERED = {"api_keys": 5, "domains": 5, "secrets": 5, "remote_gateways": 2, "rollouts": 1}
 """Quotas that take one API call per unit."""
 WRITE_RATE = {"writes_per_minute": 20}
-"""Set at the end, because a busy machine does not manage the default number of writes."""
+"""Applied last, because a busy machine is too slow to reach the default write rate."""
 RECORD: dict[str, Any] = {"networks": ["127.0.0.0/8"]}
 MAX_GROWTH_MIB = 300
 REWRITES = 6
@@ -102,7 +102,9 @@ class NoisyTenant:
         return answer
 
     def fill(self, quota: str, write: Callable[[int], Told], start: int = 0) -> None:
-        """Call `write` with growing numbers until it exceeds a quota. The first call must fit."""
+        """Call `write` with increasing numbers until it exceeds a quota. The first call must
+        succeed.
+        """
         for number in range(start, start + 50):
             answer = write(number)
             if answer.status >= 400:
@@ -224,7 +226,7 @@ def test_a_noisy_tenant_does_not_affect_another_and_can_be_suspended() -> None:
         def seconds_until(app_id: str, text: bytes) -> float:
             began = time.monotonic()
             hostname = f"{app_id}.{BASE_DOMAIN}"
-            # Several connections in a row, so that both workers are likely to be asked.
+            # Use several connections in a row, so that both workers are likely to be reached.
             wait_until(lambda: all(text in gateway.request(hostname).body for _ in range(8)))
             return time.monotonic() - began
 

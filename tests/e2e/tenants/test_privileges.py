@@ -50,7 +50,7 @@ def status(two: Ruled, hostname: str, cluster: str = "c1") -> int:
 
 @pytest.mark.parametrize("rules_of", [to_url, behind_login])
 def test_private_addresses_need_a_grant(two: Ruled, server: TlsServer, rules_of: Any) -> None:
-    """Connections that the platform, or an earlier grant, left in a pool do not help."""
+    """Pooled connections opened for the platform or under an earlier grant cannot be reused."""
     tenant = rules_of.__name__.replace("_", "-")
     platform = new_app(two, None, **rules_of(server.url))
     hostname = new_app(two, tenant, **rules_of(server.url))
@@ -86,7 +86,9 @@ def test_health_checks_need_a_grant(two: Ruled, server: TlsServer) -> None:
 
 @pytest.mark.parametrize("rules_of", [to_url, behind_login])
 def test_gateways_reject_requests_to_a_tenants_url(two: Ruled, rules_of: Any) -> None:
-    """The URL may be a load balancer's, which no gateway knows as a gateway's address."""
+    """The URL may point to a load balancer, which gateways do not recognize as a
+    gateway address.
+    """
     target = new_app(two, None, routes=[{"name": "all", "plugins": [{"respond": {"status": 200}}]}])
     balancer = Upstream(serve)
     try:

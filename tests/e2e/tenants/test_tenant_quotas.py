@@ -1,4 +1,4 @@
-"""The quotas of tenants at a real gateway (contract 16.16)."""
+"""Tenant quotas on a real gateway (contract 16.16)."""
 
 import http.client
 import json

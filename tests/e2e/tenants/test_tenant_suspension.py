@@ -68,7 +68,7 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
         platform.done("GET", "apps/shop", token=own)
         platform.done("PUT", "apps/other/rules", static_response_rules("changed"), both)
 
-        # Neither another write of the record nor a new app escapes the suspension.
+        # Neither rewriting the record nor creating a new app bypasses the suspension.
         assert platform.done("PUT", "tenants/acme", {"apps": 6})["suspended"]
         platform.done("PUT", "apps/late?wait=30", {"tenant": "acme"})
         assert b"app_suspended" in platform.gateway.request(f"late.{BASE_DOMAIN}").body

@@ -1,4 +1,4 @@
-"""Rights, entitlements and secrets at a real gateway (contract 16.16, 16.17)."""
+"""Tenant permissions, entitlements and secrets on a real gateway (contract 16.16, 16.17)."""
 
 import io
 import json
@@ -32,7 +32,7 @@ def smartgw(platform: Platform, line: str) -> int:
 
 
 def things_of(platform: Platform, name: str) -> dict[str, Any]:
-    """Make one thing of each kind for a tenant. Return the values that name them in requests."""
+    """Create one resource of each kind for a tenant, and return their request parameters."""
     platform.done("PUT", f"tenants/{name}", {})
     change = {"apps": {name: {"tenant": name}}, "rules": {name: {}}}
     generation = platform.done("POST", "changes", change)["generation"]
@@ -55,7 +55,7 @@ def named(name: str) -> dict[str, Any]:
 
 
 class Described:
-    """An operation of the OpenAPI description."""
+    """An operation in the OpenAPI document."""
 
     def __init__(self, path: str, method: str, members: dict[str, Any]) -> None:
         self.path = path
@@ -80,7 +80,7 @@ class Described:
 
 
 def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
-    """16.16: another tenant's thing and a missing one differ in nothing but their names."""
+    """16.16: another tenant's resource is indistinguishable from a resource that does not exist."""
     paths = platform.done("GET", "openapi.json")["paths"]
     operations = [Described(path, *pair) for path, some in paths.items() for pair in some.items()]
     operations = [one for one in operations if one.members["security"] == [{"service": []}]]
@@ -120,7 +120,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
                 assert told.status == 404, one.name
                 absent = one.call(platform, missing, bearer)
                 assert anonymous(told, theirs) == anonymous(absent, missing), one.name
-    # Deletions last, and that of the app after what belongs to it.
+    # Run deletions last, and delete the app after the resources that belong to it.
     for one in sorted(operations, key=lambda one: (one.method == "DELETE", -len(one.path))):
         if one.about != "platform" and one.name != "check_domain":
             told = one.call(platform, own, token(tenants=["mine"], permissions=[one.right]))
@@ -128,7 +128,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
 
 
 def test_a_tenant_takes_nothing_of_another(platform: Platform) -> None:
-    """16.16: not by writing over it, moving it, deploying it, or through the operators' page."""
+    """16.16: not by overwriting, moving or deploying it, and not through the dashboard."""
     for name in ("acme", "beta"):
         platform.done("PUT", f"tenants/{name}", {"hostnames": 1})
     platform.done("PUT", "apps/bank", {"hostnames": ["bank.example"]}, BETA)
@@ -152,7 +152,7 @@ def test_a_tenant_takes_nothing_of_another(platform: Platform) -> None:
 
 
 def test_the_id_of_a_deleted_app_brings_none_of_its_past(platform: Platform) -> None:
-    """16.14, 16.16: the dry run of a rollback shows rules, which may have passwords."""
+    """16.14, 16.16: a rollback dry run shows old rules, which may contain passwords."""
 
     def written(bearer: str, mark: str) -> object:
         platform.done("PUT", "apps/heir", {}, bearer)
@@ -170,7 +170,7 @@ def test_the_id_of_a_deleted_app_brings_none_of_its_past(platform: Platform) -> 
 
 
 def each_way(platform: Platform, bearer: str, app: str, body: object) -> set[tuple[int, str]]:
-    """Write an app by a PUT, a change and a rollout. Return the outcomes."""
+    """Write an app through a PUT, a change and a rollout, and return the outcomes."""
     change = {"apps": {app: body}}
     return {
         platform.call("PUT", f"apps/{app}", body, bearer).outcome,
@@ -180,7 +180,9 @@ def each_way(platform: Platform, bearer: str, app: str, body: object) -> set[tup
 
 
 def test_writes_at_once_leave_nothing_for_the_next_app(platform: Platform) -> None:
-    """16.2, 16.16: rules or a catalog that outlive an app would take the next one with its id."""
+    """16.2, 16.16: rules or a catalog that outlive an app would apply to the next app with
+    that id.
+    """
 
     def statuses(*calls: tuple[str, str, object]) -> list[int]:
         sent = [pool.submit(platform.call, how, path, body, racer) for how, path, body in calls]
@@ -194,7 +196,7 @@ def test_writes_at_once_leave_nothing_for_the_next_app(platform: Platform) -> No
                 platform.done("PUT", f"apps/{app}", {}, racer)
                 if statuses(("DELETE", f"apps/{app}", None), ("PUT", path, body))[0] == 204:
                     assert platform.call("GET", path).status == 404
-        # These ids are no labels, so they claim no name.
+        # These ids are not valid DNS labels, so they do not claim a hostname.
         platform.done("PUT", "tenants/few", {"apps": 1})
         racer = token(tenants=["few"])
         made = statuses(*(("PUT", f"apps/FEW{number}", {}) for number in range(4)))
@@ -202,7 +204,7 @@ def test_writes_at_once_leave_nothing_for_the_next_app(platform: Platform) -> No
 
 
 def test_only_the_platform_ends_a_suspension(platform: Platform) -> None:
-    """16.16: a tenant neither writes over it, nor deletes the app, nor rolls it back."""
+    """16.16: a tenant cannot overwrite the suspension, delete the app or roll it back."""
     refused = 403, "not_allowed"
     made = {"apps": {"spam": {"state": "retired"}}, "rules": {"spam": {}}}
     platform.done("POST", "changes", made, ACME)
@@ -223,7 +225,9 @@ def test_only_the_platform_ends_a_suspension(platform: Platform) -> None:
 
 
 def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
-    """16.16: neither `from`, a release nor a new proof moves them to another app of its tenant."""
+    """16.16: the domains cannot move to the tenant's other apps by `from`, release or a
+    new proof.
+    """
     zone, domain = "dns/zones/example.org", "*.scam.example.org"
     old, new = (f"apps/{app}/domains/{domain}" for app in ("scam", "twin"))
 
@@ -254,7 +258,9 @@ def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
 
 
 def test_an_app_without_a_record_is_not_free(platform: Platform) -> None:
-    """16.16: its id would bring a tenant its hosts, and its label its callers."""
+    """16.16: claiming its id would give a tenant the app's hosts, and claiming its label, its
+    callers.
+    """
     app = platform.cluster.host().app
     assert each_way(platform, ACME, app, {"label": "elsewhere"}) == {(409, "name_taken")}
     assert each_way(platform, ACME, "thief", {"label": app}) == {(409, "name_taken")}
@@ -262,7 +268,9 @@ def test_an_app_without_a_record_is_not_free(platform: Platform) -> None:
 
 
 def test_hostnames_and_python_need_the_platform(platform: Platform) -> None:
-    """15.13, 16.16: without a record, a tenant keeps those that it was given, and adds none."""
+    """15.13, 16.16: a tenant without a record keeps the ones it was granted, but cannot
+    add more.
+    """
     bearer, names = token(tenants=["fresh"]), {"hostnames": ["www.fresh.example"]}
     assert each_way(platform, bearer, "fresh", names) == {(403, "not_entitled")}
     platform.done("PUT", "apps/fresh", {**names, "tenant": "fresh"})
@@ -274,7 +282,7 @@ def test_hostnames_and_python_need_the_platform(platform: Platform) -> None:
 
 
 def test_plain_http_needs_the_platform(platform: Platform) -> None:
-    """15.9, 16.16: it reaches the hosts of other tenants' closed apps directly."""
+    """15.9, 16.16: plain HTTP could reach the hosts of other tenants' restricted apps directly."""
     platform.done("PUT", "apps/tunnel", {}, ACME)
     path, url = "apps/tunnel/rules", "http://127.0.0.1:8000"
     given = {"upstreams": {"inside": {"urls": ["https://example.com", url]}}}
@@ -287,7 +295,7 @@ def test_plain_http_needs_the_platform(platform: Platform) -> None:
 
 
 def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
-    """16.16: its apps, routes and plugins, however they are written."""
+    """16.16: the limits on apps, routes and plugins apply to every write path."""
     assert (
         smartgw(platform, "tenants set small --apps 2 --routes 1 --hostnames 0 --plugins headers")
         == 0
@@ -311,7 +319,9 @@ def test_the_record_of_a_tenant_bounds_it(platform: Platform) -> None:
 
 
 def test_refused_rules_leave_no_parts(platform: Platform) -> None:
-    """16.2, 16.16: or a tenant could fill the state. A secret counts in the last part too."""
+    """16.2, 16.16: leftover parts would let a tenant fill the state. Secrets in the last part count
+    too.
+    """
     platform.done("PUT", "apps/large", {}, ACME)
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n:0200}"}]} for n in range(300)]
     rules = {"routes": routes, "plugins": [{"headers": {"request": {"set": {"K": "secret:k"}}}}]}
@@ -326,7 +336,7 @@ def test_refused_rules_leave_no_parts(platform: Platform) -> None:
 
 
 def test_a_tenant_registers_few_gateways(platform: Platform) -> None:
-    """16.9: each costs the platform."""
+    """16.9: each remote gateway consumes platform resources."""
     made = (
         platform.call("PUT", f"remote-gateways/b{n}", {"tenants": ["beta"]}, BETA)
         for n in range(11)
@@ -336,7 +346,7 @@ def test_a_tenant_registers_few_gateways(platform: Platform) -> None:
 
 @pytest.mark.parametrize("tenants", [None, ["acme"]])
 def test_a_dry_run_is_a_read(platform: Platform, tenants: list[str] | None) -> None:
-    """16.16: it shows the present records."""
+    """16.16: a dry run reveals the current records."""
     change = {"apps": {"dry": {}}, "dry_run": True}
     for right, status in (("read", 200), ("write", 403)):
         assert (
@@ -355,7 +365,7 @@ def echo(connection: Connection) -> None:
 def test_a_secret_reaches_the_app_and_nothing_else(
     platform: Platform, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """16.17: values stand in no answer, audit or log, and not in the store."""
+    """16.17: secret values never appear in responses, the audit log, logs or the state store."""
     host = platform.cluster.host(echo)
     path, fields = f"apps/{host.app}/rules", {"set": {"X-Key": "Bearer secret:stripe"}}
     rules = {"plugins": [{"headers": {"request": fields}}]}
@@ -390,7 +400,9 @@ def test_a_secret_reaches_the_app_and_nothing_else(
 
 
 def test_secrets_follow_a_new_key_of_the_vault(platform: Platform) -> None:
-    """9.4, 16.17: a gateway that cannot open a secret lets no request of its app pass."""
+    """9.4, 16.17: a gateway that cannot decrypt a secret rejects all requests to the app that uses
+    it.
+    """
     host = platform.cluster.host()
     platform.done("PUT", "secrets/door", {"value": hash_password(b"b", bytes(16))})
     rules = {"plugins": [{"basic_auth": {"users": {"a": "secret:door"}}}]}
