@@ -72,7 +72,7 @@ def burst(folder: Path) -> tuple[str, bool]:
 def store(folder: Path) -> tuple[str, bool]:
     """Make Valkey unavailable in several ways, using the default Redis timeout."""
     told, good = [], True
-    usual = DEFAULT_TIMEOUTS["store"]
+    usual = DEFAULT_TIMEOUTS["redis"]
     assert isinstance(usual, Mapping)
     with (
         Valkey() as valkey,

@@ -119,7 +119,7 @@ class Trial:
         self.gateways: list[Gateway] = []
         for _ in range(GATEWAYS):
             servers = [f"valkey://127.0.0.1:{self.relay.port}"]
-            usual = DEFAULT_TIMEOUTS["store"]
+            usual = DEFAULT_TIMEOUTS["redis"]
             assert isinstance(usual, Mapping)
             store = {**usual, "servers": servers}
             gateway = PolicyGateway(
