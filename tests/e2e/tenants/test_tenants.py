@@ -258,9 +258,7 @@ def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
 
 
 def test_an_app_without_a_record_is_not_free(platform: Platform) -> None:
-    """16.16: claiming its id would give a tenant the app's hosts, and claiming its label, its
-    callers.
-    """
+    """16.16: a tenant could otherwise take over the app's hosts or its callers."""
     app = platform.cluster.host().app
     assert each_way(platform, ACME, app, {"label": "elsewhere"}) == {(409, "name_taken")}
     assert each_way(platform, ACME, "thief", {"label": app}) == {(409, "name_taken")}
