@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from smartgw.base.settings import core as headers
+from smartgw.base.settings import core
 from smartgw.cli.client import ApiEndpoint, Unreachable, _send_once
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
@@ -47,8 +47,8 @@ _EXTENDED_TIMEOUTS = {
 DEFAULT_TIMEOUTS: Config = {
     section: {name: getattr(defaults, name) for name in _EXTENDED_TIMEOUTS[section]}
     for section, defaults in (
-        ("upstream", headers.UpstreamConfig()),
-        ("redis", headers.RedisConfig()),
+        ("upstream", core.UpstreamConfig()),
+        ("redis", core.RedisConfig()),
     )
 }
 """The production defaults of the timeouts that tests extend, for tests that measure them."""

@@ -76,7 +76,7 @@ class InProcessProxy:
         self, app_id: str, tenant: str | None = None, rules: object = None, **terms: Any
     ) -> None:
         """Register or replace an app that has one host."""
-        app = register(app_id=app_id, tenant=tenant, terms=read_access_policy(terms))
+        app = register(app_id=app_id, tenant=tenant, access=read_access_policy(terms))
         document = None if rules is None else json.dumps(rules).encode()
         update = AppUpdate(app_id, app_id.encode(), (), app.policy, document, tenant or "")
         self._table.register([with_compiled_rules(update)], ())

@@ -324,7 +324,7 @@ class App:
         )
 
 
-APP_CODEC: Final = Codec(App, exclude=("terms",))
+APP_CODEC: Final = Codec(App, exclude=("access",))
 _STORED_CATALOG: Final = "catalogue"
 _ACCESS_FIELDS: Final = {
     _STORED_CATALOG if name == "catalog" else name: name for name in ACCESS_POLICY_FIELDS
@@ -407,7 +407,7 @@ def read_app(stored: Mapping[str, object]) -> App:
     access = read_access_policy(
         {name: fields.pop(key) for key, name in _ACCESS_FIELDS.items() if key in fields}
     )
-    return APP_CODEC.load(fields, terms=access)
+    return APP_CODEC.load(fields, access=access)
 
 
 def app_fields(app: App, *, by_alias: bool = False) -> dict[str, Any]:

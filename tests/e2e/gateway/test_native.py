@@ -77,18 +77,18 @@ _TO_A_WORKER = """
 from smartgw.base.build import native; assert native.install()
 from smartgw.proxy.auth.api_keys import ApiKey
 
-from smartgw.features.apps.access_policy import read_terms
-from smartgw.proxy.worker.channel import Frames, encode
+from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.proxy.worker.channel import FrameDecoder, encode
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.routing.policy import AppPolicy
 
 callers = [{"issuer": "staff", "role": "reader"}]
 catalog = {"models": {"small": [{"id": "one", "app": "shop"}]}}
 sent = {
-    "policy": AppPolicy(terms=read_terms({"callers": callers, "catalog": catalog})),
+    "policy": AppPolicy(access=read_access_policy({"callers": callers, "catalog": catalog})),
     "key": ApiKey("key", "digest", (), budget=UnitBudgets(day=5)),
 }
-assert Frames().feed(encode(sent)) == [sent]
+assert FrameDecoder().feed(encode(sent)) == [sent]
 """
 
 

@@ -340,7 +340,7 @@ async def test_a_proof_that_fails_in_a_stall_is_repeated() -> None:
 STALLED = """
 import asyncio, sys
 from tests.integration.hosts.test_discovery import FakeProber, FixedTrust
-from smartgw_hosts.nats_client.client import Bus
+from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.registry.discovery import Discovery
 from smartgw_hosts.registry.pool import Pool
 from smartgw_hosts.registry.records import PoolSettings
@@ -351,7 +351,7 @@ async def main():
     def on_update(records, removed):
         for record in records:
             print(record.host_id, record.state, flush=True)
-    bus = Bus([sys.argv[1]], name="stalled")
+    bus = NatsClient([sys.argv[1]], name="stalled")
     pool = Pool("c1", SETTINGS)
     listener = Discovery(bus, pool, FixedTrust("h1"), FakeProber(), on_update, tick=0.05)
     await listener.start()

@@ -24,7 +24,7 @@ def test_terms_are_read_as_they_are_written(members: dict[str, Any]) -> None:
     """14.1: a record stores every field, so all gateways read the same policy."""
     terms = read_access_policy(members)
     assert read_access_policy(write_access_policy(terms)) == terms
-    app = register(app_id="chat", terms=terms)
+    app = register(app_id="chat", access=terms)
     assert decode(key_of(app), encode(app)) == app
 
 
@@ -39,7 +39,7 @@ def test_models_have_budgets_and_longer_deadlines() -> None:
     terms = read_access_policy({"protocol": "llm"})
     assert terms is not None
     assert (terms.budget, terms.max_body) == (LLM_BUDGETS, 32 << 20)
-    policy = register(app_id="chat", timeouts={"idle": 5}, terms=terms).policy
+    policy = register(app_id="chat", timeouts={"idle": 5}, access=terms).policy
     assert (policy.head, policy.gap) == (600, 5)
 
 

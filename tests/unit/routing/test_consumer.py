@@ -69,7 +69,7 @@ def test_no_certificate_names_an_internal_app() -> None:
     sites, desired = TenantSites(), ConfigState()
     for revision, exposure in enumerate(("public", "internal"), 1):
         terms = read_access_policy({"exposure": exposure})
-        app = register(app_id="shop", hostnames=["in.example"], terms=terms)
+        app = register(app_id="shop", hostnames=["in.example"], access=terms)
         draft = Draft(desired)
         draft.apply_entry(KeyValueEntry(key_of(app), encode(app), revision, float(revision)))
         desired, _ = draft.build(revision, "bucket")

@@ -30,7 +30,7 @@ def test_a_record_has_the_catalog() -> None:
     terms = read_access_policy({"catalog": {"models": MODELS, "default": "llama-3"}})
     assert terms is not None
     assert terms.protocol is AppProtocol.LLM
-    app = register(app_id="acme", terms=terms)
+    app = register(app_id="acme", access=terms)
     assert decode(app_key("acme"), encode(app)) == app
     written = write_access_policy(terms)["catalog"]
     assert written == {"models": MODELS, "default": "llama-3"}

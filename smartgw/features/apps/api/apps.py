@@ -219,7 +219,9 @@ def app_of(app_id: str, body: AppWrite) -> App:
     except ValueError as error:
         field_name, _, text = str(error).partition(": ")
         raise BadBody((f"/{field_name}", text)) from None
-    return register(app_id=app_id, terms=access, **body.model_dump(exclude={*ACCESS_POLICY_FIELDS}))
+    return register(
+        app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_POLICY_FIELDS})
+    )
 
 
 def _without_rules(app_id: str, desired: ConfigState) -> StateChange:

@@ -5,10 +5,10 @@ import sys
 
 PROGRAM = """
 import gc, sys
-from smartgw.base.os.memory import Rebuilding
+from smartgw.base.os.memory import RebuildFreezer
 
 gc.disable()  # as good as in a gateway, where each step also resets its count
-rebuilding, before = Rebuilding(0.0), sys.getallocatedblocks()
+rebuilding, before = RebuildFreezer(0.0), sys.getallocatedblocks()
 for step in range(100):
     for _ in range(before // 20):
         garbage = []
@@ -25,14 +25,14 @@ def test_hosts_that_keep_changing_leak_no_memory() -> None:
 
 RECLAIM_PROGRAM = """
 import gc, weakref
-from smartgw.base.os.memory import Reclaiming
+from smartgw.base.os.memory import MemoryReclaimer
 
 class Cycle:
     def __init__(self):
         self.itself = self
 
 gc.disable()
-reclaiming = Reclaiming()
+reclaiming = MemoryReclaimer()
 for now in (100.0, 101.0, 110.0):
     garbage = weakref.ref(Cycle())
     reclaiming.step(now)

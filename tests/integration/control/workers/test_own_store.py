@@ -60,9 +60,9 @@ def test_it_ends_with_a_gateway_that_is_killed() -> None:
     """6.6: no process remains after the gateway gets SIGKILL."""
     script = (
         "import asyncio, uvloop\n"
-        "from smartgw.control.workers.embedded_valkey import OwnStore, find\n"
+        "from smartgw.control.workers.embedded_valkey import EmbeddedValkey, find\n"
         "async def run():\n"
-        "    store = OwnStore(find())\n"
+        "    store = EmbeddedValkey(find())\n"
         "    await store.start()\n"
         "    print(store.pid, store.url, flush=True)\n"
         "    await asyncio.sleep(60)\n"

@@ -26,9 +26,9 @@ BUCKET = "records"
 WRITER = """
 import itertools, sys
 from pathlib import Path
-from smartgw.features.certificates.bucket_file import KeptRecords
+from smartgw.features.certificates.bucket_file import RecordCache
 from smartgw.state.config_state import KeyValueEntry
-records = KeptRecords(Path(sys.argv[1]))
+records = RecordCache(Path(sys.argv[1]))
 for number in itertools.count(1):
     records.put(KeyValueEntry(f"key-{number % 50}", bytes(3_000), number, 0.0))
     if number % 100 == 0:

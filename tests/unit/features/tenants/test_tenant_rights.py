@@ -43,7 +43,7 @@ def app(app_id: str = "shop", tenant: str | None = "acme", **fields: Any) -> Cha
 def catalog(*deployed: str, fallback_on: tuple[int, ...] = (), **fields: Any) -> Change:
     deployments = [{"id": name, "app": name, **fields} for name in deployed]
     document = {"models": {"m": deployments}, "fallback_on": {"m": [*fallback_on]}}
-    return app("chat", terms=read_access_policy({"catalog": document}))
+    return app("chat", access=read_access_policy({"catalog": document}))
 
 
 def rules(app_id: str = "shop", **document: Any) -> Change:
